@@ -137,7 +137,7 @@ class Server:
     def execute(self, statement: str) -> tuple[tuple[Any, ...], ...]:
         """Execute a statement as root over the Unix socket. Return its rows."""
         with (
-            pymysql.connect(user="root", unix_socket=str(self.socket_path)) as connection,
+            pymysql.connect(user="root", unix_socket=str(self.socket_path), autocommit=True) as connection,
             connection.cursor() as cursor,
         ):
             cursor.execute(statement)

@@ -37,6 +37,7 @@ __all__ = [
     "GroupProgress",
     "Internal",
     "InvalidArgument",
+    "JobChange",
     "JobEvent",
     "JobHandle",
     "JobInfo",

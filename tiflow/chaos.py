@@ -220,7 +220,7 @@ class Chaos:
         got = {(one.group, one.index): one.value for one in results}
         truth = self._source.counts()
         wanted: dict[tuple[str, int], Any] = {
-            ("worker", number): {**target, "revision": truth[key]["revision"]} for number, key in enumerate(keys)
+            (f"worker-{number}", 0): {**target, "revision": truth[key]["revision"]} for number, key in enumerate(keys)
         }
         sums = {name: len(keys) * value for name, value in target.items()}
         wanted["master", 0] = {"workers": len(keys), "ended": len(keys), **sums}

@@ -23,16 +23,19 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self, TypeVar
 
 import structlog
-from msgspec import Struct, msgpack
+from msgspec import Raw, Struct, msgpack
 
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.member import JobMaster, Member, WorkerView
 from tiflow.framework.port import (
     CANCELED,
+    CHECK_UPDATE,
     DRAINED,
     MASTER,
     MASTER_GROUP,
     PAUSED,
+    RESTARTED,
+    UPDATED,
     About,
     Envelope,
     Handler,
@@ -41,14 +44,11 @@ from tiflow.framework.port import (
     Request,
     Response,
     Sample,
-    WorkerGroup,
     WorkerRow,
-    name_of,
-    place_of,
 )
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
-from tiflow.spec.model import MEMBER_RETRY, RetryPolicy
+from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
 
 START_S = 0.2  #: time between the placement of a member and the start of its attempt
 WITHIN_S = 3_600.0  #: default timeout of waits, in simulated time
@@ -112,14 +112,14 @@ class Job:
         self._latency_s = latency_s
         self._faults = faults
         self._rng = rng or Random(0)
-        self._tasks: dict[tuple[str, int], _Task] = {}
-        self._groups: dict[str, WorkerGroup] = {}
+        self._tasks: dict[str, _Task] = {}
+        self._removed_attempt = 0  #: highest attempt of a worker that was removed
         self._background: set[asyncio.Task[None]] = set()
         self._paused = self._closing = False
         self._changed = asyncio.Condition()
         self.state = "Running"
-        self._retry = retry.with_defaults(MEMBER_RETRY)
-        self._add(WorkerGroup(name=MASTER_GROUP, kind="", configs=(msgpack.encode(dict(config or {})),)))
+        spec = GroupSpec(MASTER_GROUP, Framework("test"), retry=retry.with_defaults(MEMBER_RETRY))
+        self._tasks[MASTER] = _Task(MASTER, "", spec, msgpack.encode(dict(config or {})))
 
     async def __aenter__(self) -> Self:
         self._place_all()
@@ -139,7 +139,7 @@ class Job:
 
     def worker(self, name: str) -> WorkerView:
         """Return the current state of a worker. Raises KeyError if it does not exist."""
-        row = self._row(self._tasks[place_of(name)])
+        row = self._row(self._tasks[name])
         return WorkerView(
             row.name,
             row.kind,
@@ -156,22 +156,22 @@ class Job:
     @property
     def workers(self) -> dict[str, WorkerView]:
         """The current state of all workers by name."""
-        return {task.name: self.worker(task.name) for task in self._tasks.values() if task.group != MASTER_GROUP}
+        return {task.name: self.worker(task.name) for task in self._tasks.values() if task.name != MASTER}
 
     @property
     def attempt(self) -> int:
         """Number of the current attempt of the job master."""
-        return self._tasks[MASTER_GROUP, 0].attempt
+        return self._tasks[MASTER].attempt
 
     @property
     def status(self) -> dict[str, Any]:
         """The newest status that the job master reported."""
-        report = self._tasks[MASTER_GROUP, 0].report
+        report = self._tasks[MASTER].report
         return msgpack.decode(report.status) if report is not None and report.status else {}
 
     def samples(self, name: str = MASTER) -> tuple[Sample, ...]:
         """Return the metrics of a member; none if it is not running. The default is the job master."""
-        task = self._tasks[place_of(name)]
+        task = self._tasks[name]
         return task.report.samples if task.report is not None and task.process is not None else ()
 
     # ---- waiting
@@ -202,7 +202,7 @@ class Job:
         """
         state = await self.ended(within_s)
         assert state == "Finished", f"{state}: {self.error}\n" + "\n".join(self.log)
-        return msgpack.decode(self._tasks[MASTER_GROUP, 0].result)
+        return msgpack.decode(self._tasks[MASTER].result)
 
     async def request(self, method: str, path: str, to: str = MASTER, body: bytes = b"", query: str = "") -> Response:
         """Send a request to a member, as a user does through a master. The default is the job master.
@@ -220,7 +220,7 @@ class Job:
 
     def kill(self, name: str = MASTER) -> None:
         """Kill the process of a member, by default of the job master. The attempt has failed."""
-        self._end(self._tasks[place_of(name)], Outcome(error="killed by SIGKILL"))
+        self._end(self._tasks[name], Outcome(error="killed by SIGKILL"))
 
     def lose(self, executor: str) -> None:
         """Remove an executor with everything that runs on it. The lost attempts do not count as failures."""
@@ -250,12 +250,29 @@ class Job:
         """Cancel the job: all members are stopped for good."""
         self._end_job("Canceled")
 
-    # ---- life of a task
+    async def update(self, config: Mapping[str, Any]) -> None:
+        """Replace the config, like `tiflow job update`. Raises InvalidArgument if the job master refuses it."""
+        master, data = self._tasks[MASTER], msgpack.encode(dict(config))
+        if master.process is not None and master.process.handler is not None:
+            answer = await master.process.handler.on_request(Request(CHECK_UPDATE, "", body=data))
+            if answer.status != 200:
+                raise InvalidArgument(f"config: {answer.body.decode()}")
+        master.config = data
+        self._stop_task(master, UPDATED)
 
-    def _add(self, group: WorkerGroup) -> None:
-        self._groups[group.name] = group
-        for index in range(len(group.configs)):
-            self._tasks[group.name, index] = _Task(group.name, index, len(group.configs), group.kind)
+    def restart(self) -> None:
+        """Restart all members, like `tiflow job restart`. A job that has failed or was canceled continues."""
+        if self.state not in ("Failed", "Canceled"):
+            for task in self._tasks.values():
+                self._stop_task(task, RESTARTED)
+            return
+        self.state, self._final_state, self.error = "Running", "", ""
+        for task in self._tasks.values():
+            if task.state != "succeeded" and (task.digest or not task.kind):
+                task.failures = 0
+                self._next_attempt(task)
+
+    # ---- life of a task
 
     def _place_all(self) -> None:
         for task in self._tasks.values():
@@ -275,8 +292,7 @@ class Job:
         await asyncio.sleep(START_S)
         if task.attempt != attempt or task.state != "placed":
             return
-        config = self._groups[task.group].configs[task.index]
-        about = About("job", 1, "test", task.kind, task.name, attempt, config)
+        about = About("job", 1, "test", task.kind, task.name, attempt, task.config, retry=task.spec.retry)
         process = _Process(self, task, attempt)
         task.process, task.state, task.started_s = process, "running", asyncio.get_running_loop().time()
         rows = [self._row(other) for other in self._tasks.values() if other is not task] if not task.kind else None
@@ -302,10 +318,10 @@ class Job:
             return
         self._kill_process(task)
         stopping, task.stopping, task.executor = task.stopping, "", ""
-        retry = self._groups[task.group].retry.with_defaults(self._retry)
+        retry = task.spec.retry
         if stopping and outcome.result is None:
             self._log_event(f"{task.shown} stopped: {stopping}")
-            self._next_attempt(task) if stopping in (PAUSED, DRAINED) else self._end_task(task, "canceled")
+            self._next_attempt(task) if stopping != CANCELED else self._end_task(task, "canceled")
         elif outcome.result is not None:
             self._log_event(f"{task.shown} succeeded")
             task.result = outcome.result
@@ -324,9 +340,10 @@ class Job:
 
     def _lose(self, task: "_Task") -> None:
         self._kill_process(task)
-        task.losses, task.executor, task.stopping = task.losses + 1, "", ""
+        stopping, task.stopping = task.stopping, ""
+        task.losses, task.executor = task.losses + 1, ""
         self._log_event(f"{task.shown} lost with its executor")
-        self._next_attempt(task)
+        self._next_attempt(task) if stopping != CANCELED else self._end_task(task, "canceled")
         self._update_job()
 
     def _next_attempt(self, task: "_Task", after_s: float = 0) -> None:
@@ -343,7 +360,7 @@ class Job:
 
     def _end_task(self, task: "_Task", state: str) -> None:
         task.state = state
-        if task.group != MASTER_GROUP:
+        if task.name != MASTER:
             return
         if state == "failed":
             self.error = f"its job master failed: {task.error}"
@@ -378,7 +395,7 @@ class Job:
     def _stop_task(self, task: "_Task", reason: str) -> None:
         if task.state not in ("placed", "running"):
             return
-        task.stopping = reason
+        task.stopping = CANCELED if task.stopping == CANCELED else reason
         if task.process is None:
             self._end(task, Outcome(stopped=True))
             return
@@ -387,7 +404,7 @@ class Job:
         self._start_background(self._kill_after_grace(task, task.process))
 
     async def _kill_after_grace(self, task: "_Task", process: "_Process") -> None:
-        await asyncio.sleep(self._groups[task.group].grace_ms / 1_000)
+        await asyncio.sleep(task.spec.grace_ms / 1_000)
         if task.process is process:
             self._end(task, Outcome(error="killed by SIGKILL"))
 
@@ -416,33 +433,34 @@ class Job:
                 f"attempt {process.attempt} of the {member} has been replaced by attempt {process.task.attempt}"
             )
 
-    def _start(self, group: WorkerGroup) -> None:
-        known = self._groups.get(group.name)
-        if known is not None and known != group:
-            raise AlreadyExists(
-                f"workers {group.name} of job job already exist with another spec; use another name, or forget these"
+    def _start(self, spec: GroupSpec) -> None:
+        if self._closed:
+            raise FailedPrecondition("job job takes no more workers")
+        if spec.name not in self._tasks:
+            assert isinstance(spec.work, Framework)
+            (config,) = msgpack.decode(spec.items[0], type=list[Raw])
+            self._tasks[spec.name] = _Task(
+                spec.name, spec.work.kind, spec, bytes(config), spec.work.config, attempt=self._removed_attempt + 1
             )
-        if group.name == MASTER_GROUP:
-            raise InvalidArgument(f'name = "{MASTER_GROUP}": is reserved for the job master; use another name')
-        if known is None:
-            self._add(group)
             self._place_all()
             self._update_job()
 
-    def _stop(self, name: str, start: int, stop: int, *, forget: bool) -> None:
-        tasks = [task for (group, _), task in self._tasks.items() if group == name]
-        for task in tasks[start:stop]:
-            if task.state == "waiting":
-                self._end_task(task, "canceled")
-            self._stop_task(task, CANCELED)
-        if forget and all(task.state in _ENDED_STATES for task in tasks):
-            self._groups.pop(name, None)
-            for task in tasks:
-                del self._tasks[task.group, task.index]
+    def _stop(self, name: str, *, remove: bool) -> None:
+        if (task := self._tasks.get(name)) is None:
+            return
+        if task.state not in _ENDED_STATES:
+            task.digest = b""
+        if task.state == "waiting":
+            self._end_task(task, "canceled")
+        self._stop_task(task, CANCELED)
+        if remove and task.state in _ENDED_STATES:
+            del self._tasks[name]
+            self._removed_attempt = max(self._removed_attempt, task.attempt)
+            self._receiver(MASTER).handler.on_rows((), (name,))
         self._update_job()
 
     def _receiver(self, name: str) -> "_Receiver":
-        task = self._tasks.get(place_of(name))
+        task = self._tasks.get(name)
         member = f"worker {name}" if name else "the job master"
         if task is None or task.state in _ENDED_STATES:
             raise NotFound(f"{member} has ended")
@@ -464,15 +482,16 @@ class Job:
             error=task.error,
             status=task.report.status if task.report is not None else b"",
             result=task.result if task.kind else b"",
+            digest=task.digest,
         )
 
     def _notify_master(self, task: "_Task") -> None:
-        master = self._tasks[MASTER_GROUP, 0].process
+        master = self._tasks[MASTER].process
         if task.kind and master is not None and master.handler is not None:
             row = self._row(task)
             if master.sent_rows.get(row.name) != row:
                 master.sent_rows[row.name] = row
-                master.handler.on_rows((row,), False)
+                master.handler.on_rows((row,), ())
         self._start_background(self._notify())
 
     def _catch_up(self, process: "_Process") -> None:
@@ -509,10 +528,11 @@ class Job:
 
 
 class _Task(Struct, eq=False):
-    group: str
-    index: int
-    count: int
+    name: str
     kind: str
+    spec: GroupSpec
+    config: bytes
+    digest: bytes = b""
     state: str = "waiting"
     attempt: int = 1
     failures: int = 0
@@ -525,10 +545,6 @@ class _Task(Struct, eq=False):
     in_backoff: bool = False  #: whether the task waits for its backoff
     started_s: float = 0.0
     process: "_Process | None" = None
-
-    @property
-    def name(self) -> str:
-        return name_of(self.group, self.index, self.count)
 
     @property
     def shown(self) -> str:
@@ -565,11 +581,15 @@ class _Process:
             self._dead.set_result(None)
             self.work.cancel()
 
-    async def start_workers(self, group: WorkerGroup, once: tuple[int, int]) -> None:
-        await self._call(lambda: self._job._start(group))
+    async def start_worker(self, worker: GroupSpec, number: int) -> None:
+        await self._call(lambda: self._job._start(worker))
 
-    async def stop_workers(self, group: str, start: int, stop: int, once: tuple[int, int], *, forget: bool) -> None:
-        await self._call(lambda: self._job._stop(group, start, stop, forget=forget))
+    async def stop_worker(self, name: str, number: int, *, remove: bool) -> None:
+        await self._call(lambda: self._job._stop(name, remove=remove))
+
+    def stuck(self, reason: str) -> None:
+        if not self._dead.done():
+            self._job._end(self.task, Outcome(error=f"stuck: {reason}"))
 
     async def get(self, key: str) -> bytes | None:
         return await self._call(lambda: self._job.checkpoints.encoded(key))
@@ -594,7 +614,8 @@ class _Process:
 
     def report(self, report: Report) -> None:
         if not self._dead.done():
-            self.task.report = report
+            status = report.status or (self.task.report.status if self.task.report else b"")
+            self.task.report = Report(status, report.samples)
             self._job._notify_master(self.task)
 
     async def wait_for_reply(self, handling: Awaitable[T]) -> T:

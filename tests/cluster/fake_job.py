@@ -1,15 +1,10 @@
 """A `fake` job on a cluster, and its source, with which the counts of the workers are compared."""
 
-import os
-import signal
 from collections.abc import Collection
-from contextlib import suppress
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
-from tiflow.framework.port import place_of
 from tiflow.job_types.fake.judge import behind
 from tiflow.job_types.fake.source import Source, SourceServer
 from tiflow.spec.views import MemberInfo
@@ -63,16 +58,7 @@ class FakeJob:
 
     def kill_process(self, name: str) -> None:
         """Send SIGKILL to the processes of a member, but not to its executor."""
-        group, index = place_of(name)
-        marks = {
-            f"TIFLOW_JOB_UID={self.handle.uid}".encode(),
-            f"TIFLOW_GROUP={group}".encode(),
-            f"TIFLOW_INDEX={index}".encode(),
-        }
-        for entry in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # the process has ended, or belongs to another user
-                if marks <= set((entry / "environ").read_bytes().split(b"\0")):
-                    os.kill(int(entry.name), signal.SIGKILL)
+        self.cluster.signal_member(self.handle.id, name)
 
     # ---- state
 
@@ -116,7 +102,7 @@ class FakeJob:
     def counts_are_right(self, may_lag: Collection[str] = ()) -> bool:
         """Like `is_exact`, but ignore checkpoints. `may_lag`: names of workers whose counts may be too low."""
         lagging = behind(self._statuses(), self._server.source.counts(), kept=False)
-        names = {f"key-{number}": f"worker/{number}" for number in range(self.workers)}
+        names = {f"key-{number}": f"worker-{number}" for number in range(self.workers)}
         assert not {key for key in lagging if names[key] not in may_lag}, lagging
         return True
 

@@ -21,6 +21,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from signal import SIGKILL
 from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
 from uuid import uuid4
@@ -282,6 +283,16 @@ class Cluster:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait()
+
+    def signal_member(self, job_id: str, name: str, sig: int = SIGKILL) -> bool:
+        """Send a signal to the process of a job master or a worker. Return whether it has one."""
+        marks = {f"TIFLOW_JOB_ID={job_id}".encode(), f"TIFLOW_GROUP={name}".encode()}
+        for pid in self._left_behind():
+            with suppress(OSError):  # the process has ended
+                if marks <= set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
+                    os.kill(pid, sig)
+                    return True
+        return False
 
     def wait_exit(self, name: str) -> int:
         """Wait until a process has ended by itself. Return its exit code."""

@@ -45,8 +45,8 @@ def test_a_directory_tree_is_copied_although_the_executor_of_a_writer_dies(new_c
 
     executors = eventually(lambda: found if len(found := members()) == 4 else None, within_s=20)
     assert executors["reader"] == "e1"
-    assert {executors["writer/0"], executors["writer/1"]} <= {"e2", "e3"}
-    victim = next(name for name in ("e2", "e3") if name in (executors["writer/0"], executors["writer/1"]))
+    assert {executors["writer-0"], executors["writer-1"]} <= {"e2", "e3"}
+    victim = next(name for name in ("e2", "e3") if name in (executors["writer-0"], executors["writer-1"]))
     eventually(lambda: any(target.rglob("f*")), within_s=20)
     cluster.kill(victim)
 

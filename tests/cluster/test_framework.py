@@ -131,7 +131,7 @@ def test_counts_are_exact_after_an_outage_of_the_database(new_cluster: NewCluste
         leader = cluster.wait_leader()
         cluster.kill(leader)
         cluster.wait_leader(other_than=leader)
-        host = job.executor_of("worker/0")
+        host = job.executor_of("worker-0")
         on_host = {name for name, member in job.members().items() if member.executor == host}
         cluster.kill(host)  # its members cannot continue before their checkpoints can be read
         while time.monotonic() - outage_began_s < OUTAGE_S:
@@ -162,7 +162,7 @@ def test_errors_of_workers_are_shown_and_do_not_change_the_counts(shared: Cluste
             return len(workers) == WORKERS and all(member.attempt > 2 and member.error for member in workers)
 
         eventually(all_failed, within_s=30)
-        assert "InjectedError: after 700ms" in job.members()["worker/0"].error
+        assert "InjectedError: after 700ms" in job.members()["worker-0"].error
         job.assert_exact()
         assert job.attempts()["master"] == 1
 
@@ -214,8 +214,8 @@ def test_a_canceled_job_continues_from_its_checkpoints(shared: Cluster):
         job.assert_exact()
         assert set(job.attempts().values()) == {2}
 
-        shared.cli("job", "restart", job.handle.id, "worker/1", check=True)
-        eventually(lambda: job.attempts()["worker/1"] == 3 and job.all_run(), within_s=20)
+        shared.cli("job", "restart", job.handle.id, "worker-1", check=True)
+        eventually(lambda: job.attempts()["worker-1"] == 3 and job.all_run(), within_s=20)
         assert sum(job.attempts().values()) == 2 * (WORKERS + 1) + 1, "the others were not restarted"
 
 
@@ -241,7 +241,7 @@ def test_a_job_whose_source_was_restarted_fails_with_the_reason(shared: Cluster)
 
         assert job.handle.wait(timeout_s=30).state == "Failed"
         error = job.handle.info().error
-        assert error.startswith("its job master failed: worker worker/")
+        assert error.startswith("its job master failed: worker-")
         assert error.count("this source was restarted") == 1
 
 
@@ -255,7 +255,7 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
             with urllib.request.urlopen(url, timeout=10) as response:
                 shown = json.decode(response.read())
             assert {name: one["count"] for name, one in shown.items()} == {
-                f"worker/{number}": job.changes for number in range(WORKERS)
+                f"worker-{number}": job.changes for number in range(WORKERS)
             }
         metrics = f"http://{shared.http_addresses[shared.wait_leader()]}/metrics"
 

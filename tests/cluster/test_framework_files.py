@@ -37,10 +37,10 @@ def test_a_job_file_is_run_and_its_members_are_shown(cluster: Cluster, tmp_path:
     assert "job fake is Finished: 3 of 3 tasks succeeded" in done.stderr
     assert "'tick': 10" in done.stdout, "the return value of the job master"
     info = json.loads(cluster.cli("job", "get", "fake", "--json", check=True).stdout)
-    assert (info["type"], [one["name"] for one in info["members"]]) == ("fake", ["master", "worker/0", "worker/1"])
+    assert (info["type"], [one["name"] for one in info["members"]]) == ("fake", ["master", "worker-0", "worker-1"])
     assert [one["status"]["tick"] for one in info["members"]] == [10, 5, 5]
     values = {(one.group, one.index): one.value["tick"] for one in cluster.client().results("fake")}
-    assert values == {("master", 0): 10, ("worker", 0): 5, ("worker", 1): 5}
+    assert values == {("master", 0): 10, ("worker-0", 0): 5, ("worker-1", 0): 5}
 
 
 def test_the_reason_why_a_job_waits_names_a_type_that_no_executor_knows(cluster: Cluster):

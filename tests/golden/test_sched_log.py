@@ -57,6 +57,7 @@ from tiflow.sched.commands import (
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
+    UpdateJob,
     decode_entry,
     encode_entry,
 )
@@ -134,9 +135,8 @@ def test_an_old_log_leads_to_the_recorded_state(log: Path) -> None:
     assert b"".join(replayed.snapshot()) == b"".join(restored.snapshot())
 
 
-def test_there_is_a_log_only_for_the_format_in_development() -> None:
-    """There was no release yet, so logs of earlier formats need not be readable."""
-    assert [path.name for path in sorted(HERE.glob("*.log"))] == [f"sched-format-{FORMAT}.log"]
+def test_there_is_a_log_for_each_format() -> None:
+    assert {path.name for path in HERE.glob("*.log")} == {f"sched-format-{n + 1}.log" for n in range(FORMAT)}
 
 
 def test_the_log_uses_every_command_and_every_field() -> None:
@@ -455,6 +455,10 @@ class Recorder:
             master = GroupSpec("master", work, retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
             spec = JobSpec(f"copy-{step}", (master,), open=True, max_failures=4 * (step % 8 == 0))
             self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
+            uid, changed = self.machine.state.jobs[spec.id].uid, replace(master, grace_ms=7)
+            if step % 16 == 0:
+                successor = SubmitJob(replace(spec, id=f"from-{step}"), f"from-{step}", self.now_ms, from_uid=uid)
+                self.propose(UpdateJob(uid, changed, ("grace",), "löwe"), UpdateJob(uid, changed), successor)
         for row in tuple(self.machine.state.placements.values()):
             if row.group != "master":
                 continue

@@ -42,7 +42,7 @@ class Cluster:
             self.change_status(status)
             members.append(
                 SimpleNamespace(
-                    name=f"worker/{number}", state="running", attempt=1, executor="e2", status=status, error=""
+                    name=f"worker-{number}", state="running", attempt=1, executor="e2", status=status, error=""
                 )
             )
         done = all(one["count"] >= self.jobs[id]["target-count"] for one in self._statuses(id))
@@ -54,7 +54,7 @@ class Cluster:
         statuses = self._statuses(id)
         tick = self.jobs[id]["target-tick"]
         results: dict[tuple[str, int], Any] = {
-            ("worker", number): {"tick": tick, "revision": status["revision"], "count": status["count"]}
+            (f"worker-{number}", 0): {"tick": tick, "revision": status["revision"], "count": status["count"]}
             for number, status in enumerate(statuses)
         }
         count = sum(status["count"] for status in statuses)
@@ -139,7 +139,7 @@ def test_wrong_counts_and_lost_checkpoints_are_detected(
         check_job(cluster)
 
     assert text in str(caught.value)
-    assert "worker/0: running, attempt 1, on e2" in str(caught.value), "all details"
+    assert "worker-0: running, attempt 1, on e2" in str(caught.value), "all details"
     assert "why it waits" in str(caught.value)
     assert "j" in cluster.jobs, "the job is not deleted"
 
@@ -148,9 +148,9 @@ def test_wrong_counts_and_lost_checkpoints_are_detected(
     "change",
     [
         lambda results: results["master", 0].update(count=1),
-        lambda results: results["worker", 0].update(tick=1_000),
-        lambda results: results["worker", 0].update(revision=1),
-        lambda results: results.pop(("worker", 0)),
+        lambda results: results["worker-0", 0].update(tick=1_000),
+        lambda results: results["worker-0", 0].update(revision=1),
+        lambda results: results.pop(("worker-0", 0)),
     ],
 )
 def test_wrong_results_are_detected(cluster: Cluster, change: Callable[[dict[tuple[str, int], Any]], Any]):

@@ -12,7 +12,7 @@ from tiflow.client import public
 ROOT = Path(__file__).parents[2]
 NAMES = """
     AlreadyExists BrokenPool Client ClusterInfo ExecutorInfo Explanation FailedPrecondition GroupProgress
-    Internal InvalidArgument JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobStory Limits LogChunk
+    Internal InvalidArgument JobChange JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobStory Limits LogChunk
     MasterInfo MemberInfo NotFound OutcomeUnknown PermissionDenied PlacementPolicy PoolExecutor PoolOptions
     ProjectInfo Rejected ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo TaskFailed TaskFile
     TaskInfo TaskOptions TaskStep TaskStopped TiflowError Unauthenticated Unavailable __version__ load_job
@@ -26,7 +26,8 @@ def test_all_contains_exactly_the_public_names():
     assert [name for name in tiflow.__all__ if not hasattr(tiflow, name)] == []
     assert set(tiflow.framework.__all__) == {
         *("JobMaster", "Worker", "Member", "WorkerView", "Request", "Response", "Final"),
-        *("CANCELED", "DRAINED", "PAUSED", "RESTARTED", "TIMEOUT"),
+        *("CANCELED", "DRAINED", "PAUSED", "RESTARTED", "TIMEOUT", "MOVED", "UPDATED"),
+        *("Partitioned", "Done", "ranges", "WorkerSpec"),
     }
 
 

@@ -58,7 +58,10 @@ def test_both_releases_apply_a_log_in_the_same_way(old: Path):
 
 
 def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], old: Path):
-    older, newer = f"{patch(old)}\n{OFTEN}", OFTEN
+    format, *_ = applied(old, b"")
+    # the way back is open until the format is raised
+    older = f"{patch(old)}\n{OFTEN}"
+    newer = f"{OFTEN}\nimport tiflow.master.main as main; main.FORMAT = {format}"
     cluster = new_cluster(masters=3, executors=2, patches=dict.fromkeys(("m1", "m2", "m3"), older))
     stop = Event()
     with ThreadPoolExecutor() as pool:

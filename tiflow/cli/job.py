@@ -92,20 +92,40 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
 
 
 @job.command()
-@click.argument("file", type=click.Path())
+@click.argument("file", type=click.Path(), required=False)
 @click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
 )
+@click.option(
+    "--from",
+    "from_job",
+    metavar="OLD",
+    help="Start with the checkpoints of this ended long-running job; without FILE, also with its settings.",
+)
 @client_options
-def submit(file: str, job_id: str, master_addrs: str | None, as_json: bool) -> None:
+def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: str | None, as_json: bool) -> None:
     """Submit a job and print its id.
 
     \b
-    Example: tiflow job submit examples/command.toml --id nightly
+    Examples:
+      tiflow job submit examples/command.toml --id nightly
+      tiflow job submit replicate.toml --id replicate-2 --from replicate
     """
-    spec = _load(file, job_id)
-    with connect(master_addrs) as client, errors_name(file):
-        handle = client.submit(spec)
+    from msgspec.structs import replace
+
+    from tiflow.spec.update import master_of
+
+    if from_job == "":
+        raise click.BadParameter("is empty; name the job to continue", param_hint="--from")
+    if file is None and from_job is None:
+        raise click.UsageError("Missing argument 'FILE'.")
+    spec = None if file is None else _load(file, job_id)
+    with connect(master_addrs) as client, errors_name(file or f"job {from_job}"):
+        if spec is None:
+            old = client.spec(from_job or "")
+            master_of(old)
+            spec = replace(old, id=job_id)
+        handle = client.submit(spec, from_job=from_job or "")
     if as_json:
         print_json({"id": handle.id, "uid": handle.uid})
     else:
@@ -382,12 +402,12 @@ def restart(job_id: str, member: str, master_addrs: str | None, as_json: bool) -
     """Restart a long-running job, or one MEMBER of it, from its checkpoints.
 
     Running members are stopped and start again. A job that has failed or was canceled continues where it was.
-    MEMBER is `master`, a worker, or a group of workers; `tiflow job get ID` shows their names.
+    MEMBER is `master` or a worker; `tiflow job get ID` shows their names.
 
     \b
     Examples:
       tiflow job restart replicate
-      tiflow job restart replicate copy/3
+      tiflow job restart replicate worker-3
     """
     with connect(master_addrs) as client:
         info = client.restart(job_id, member)
@@ -395,6 +415,34 @@ def restart(job_id: str, member: str, master_addrs: str | None, as_json: bool) -
         print_json(info)
     else:
         click.echo(f"job {info.id} is {info.state}; {member or 'all members'} restarted")
+
+
+@job.command()
+@click.argument("job_id", metavar="ID")
+@click.argument("file", type=click.Path())
+@client_options
+def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> None:
+    """Change a long-running job to what FILE says.
+
+    The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
+    and replaces workers as needed. The keys path, attempts, backoff, timeout, grace and [limits] may change, too.
+
+    \b
+    Example: tiflow job update replicate replicate.toml
+    """
+    spec = _load(file, job_id)
+    with connect(master_addrs) as client, errors_name(file):
+        change = client.update(job_id, spec)
+    if as_json:
+        print_json(change)
+        return
+    click.echo(
+        f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date"
+    )
+    if change.unchecked:
+        click.echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
+    if remedy := {"Paused": "resume", "Failed": "restart", "Canceled": "restart"}.get(change.state):
+        click.echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
 @job.command()
@@ -480,7 +528,9 @@ def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | N
 
 @job.command()
 @click.argument("job_id", metavar="ID")
-@click.option("--task", type=TaskType(), default="0", help="Task whose output to print. Default: the first one.")
+@click.option(
+    "--task", type=TaskType(), default="0", help="Task, or member of a long-running job. Default: the first one."
+)
 @click.option("--group", default="", help="Group of the task. Default: the first one.")
 @click.option(
     "--attempt", default=0, type=click.IntRange(0), metavar="N", help="Attempt number. Default: the newest."
@@ -511,6 +561,7 @@ def logs(
       tiflow job logs nightly --task 3
       tiflow job logs nightly --task convert/3 -f --stderr
       tiflow job logs nightly --task 3 --attempt 1 --since 10m
+      tiflow job logs replicate --task worker-0
     """
     since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
     stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
@@ -624,6 +675,9 @@ def _show_job(info: "JobInfo") -> None:
         ]
     )
     click.echo()
+    if info.members:
+        _show_members(info)
+        return
     print_table(
         ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
         [
@@ -642,20 +696,18 @@ def _show_job(info: "JobInfo") -> None:
             for one in info.groups
         ],
     )
-    if info.members:
-        _show_members(info)
 
 
 def _show_members(info: "JobInfo") -> None:
-    click.echo()
     print_table(
-        ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "STATUS", "ERROR"),
+        ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
         [
             (
                 one.name,
                 one.state,
                 one.attempt or "-",
                 one.executor or "-",
+                "-" if one.status_age_s is None else f"{span(one.status_age_s)} ago",
                 " ".join(f"{key}={_cell(value)}" for key, value in one.status.items()) or "-",
                 _cell_text(one.error) or "-",
             )
@@ -711,7 +763,8 @@ def _printable(text: str) -> str:
 def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
     """Return why tasks wait, beginning with the errors of members that are retried. `reported`: names and attempts of
     those that were returned before."""
-    failed = [one for one in info.members if one.error and one.attempt and (one.name, one.attempt) not in reported]
+    failed = [one for one in info.members if one.error and one.attempt and one.state != "stuck"]
+    failed = [one for one in failed if (one.name, one.attempt) not in reported]
     reported.update((one.name, one.attempt) for one in failed)
     return [f"{one.name} is retried (attempt {one.attempt}): {_printable(one.error)}" for one in failed] + [
         *info.waiting

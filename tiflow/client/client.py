@@ -48,11 +48,13 @@ from tiflow.spec.parse import master_work
 from tiflow.spec.python import calls, reducers
 from tiflow.spec.python.encoding import decode_plain
 from tiflow.spec.sources import with_items
+from tiflow.spec.update import master_of
 from tiflow.spec.views import (
     ClusterInfo,
     Ended,
     ExecutorInfo,
     Explanation,
+    JobChange,
     JobEvent,
     JobInfo,
     JobPage,
@@ -159,7 +161,7 @@ class Client:
 
     # ---- submit jobs
 
-    def submit(self, spec: JobSpec) -> "JobHandle":
+    def submit(self, spec: JobSpec, *, from_job: str = "") -> "JobHandle":
         """Submit a job from a description, for example from a job file.
 
         When this returns, the job is replicated and survives the loss of a master. If `spec.id` is empty, an id is
@@ -171,6 +173,8 @@ class Client:
 
         Args:
             spec: The description of the job.
+            from_job: Id of a long-running job of the same type that has ended. The new job starts with a copy of its
+                checkpoints.
 
         Returns:
             A handle for the job.
@@ -179,21 +183,21 @@ class Client:
             InvalidArgument: The description is invalid. The message names the field, its value and the remedy.
             AlreadyExists: Another job has the same id.
             ResourceExhausted: A quota of the project is reached.
+            NotFound, FailedPrecondition: `from_job` does not exist, has not ended, or has another type.
         """
         check_imported()
+        check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
         if not spec.id:
             spec = replace(spec, id=ids.new_id(self._rng, self._clock.now_ms()))
         spec = with_items(spec)
         check(spec)
-        request = api.SubmitJob(
-            spec=spec,
-            token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same job
-            token_at_ms=self._clock.now_ms(),
-            waiter=own_task(),
-        )
-        job = self._masters.call(request)
+        token = ids.new_uid(self._rng)  # generated once, so that a repeated request finds the same job
+        if from_job:
+            job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
+        else:
+            job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
         return JobHandle(self, job.id, job.uid)
 
     def run_python(
@@ -360,6 +364,12 @@ class Client:
         """Return the state and the progress of a job, and why its tasks wait. Raises NotFound."""
         return self._masters.call(api.GetJob(id=id, waiter=own_task()))
 
+    def spec(self, id: str) -> JobSpec:
+        """Return the current description of a job, without the items of its tasks. Raises NotFound."""
+        spec = self._masters.call(api.GetJob(id=id, with_spec=True)).spec
+        assert spec is not None
+        return spec
+
     def explain(self, id: str) -> tuple[Explanation, ...]:
         """Explain why tasks of a job wait, for each group that has waiting tasks. Raises NotFound."""
         return self._masters.call(api.ExplainJob(id=id))
@@ -446,19 +456,46 @@ class Client:
         """Start new attempts of the members of a long-running job. They continue from their checkpoints.
 
         Running members are stopped first, and members that wait after a failure start at once. A job that has failed
-        or was canceled continues as a whole; workers that had succeeded, or that the job master had stopped, do not
-        run again.
+        or was canceled continues as a whole; workers that had succeeded do not run again. If the job is
+        archived, a new job with its id and its checkpoints is submitted.
 
         Args:
             id: The job id.
-            member: `master`, or the name of a worker or of a group of workers. Default: all members.
+            member: `master` or the name of a worker. Default: all members.
+
+        Raises:
+            NotFound: The job or the member does not exist.
+            FailedPrecondition: The job has no job master, has finished, or is being canceled.
+        """
+        return self._masters.call(api.RestartJob(id=id, token=ids.new_uid(self._rng), member=member))
+
+    def update(self, id: str, new: JobSpec | Mapping[str, Any]) -> JobChange:
+        """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.
+
+        Example::
+
+            client.update("replicate", tiflow.load_job("replicate.toml"))
+            client.update("fake", {"worker-count": 8})
+
+        Args:
+            id: The job id.
+            new: The new description of the job, or only its complete new config. The config, the path, the retry
+                policy, and timeout, grace and limits may change.
 
         Raises:
             NotFound: The job does not exist.
-            FailedPrecondition: The job has no job master, has finished, is being canceled, or is archived.
-            InvalidArgument: The job has no such member.
+            InvalidArgument: The description is invalid, or the job type refuses the config. Nothing has changed.
+            FailedPrecondition: Another key differs, or the job has no job master, has finished or is archived.
         """
-        return self._masters.call(api.RestartJob(id=id, token=ids.new_uid(self._rng), member=member))
+        if isinstance(new, Mapping):
+            old = self.spec(id)
+            work = master_of(old)
+            new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
+        if not isinstance(new, JobSpec):
+            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
+        spec = replace(new, id=id)
+        check(spec)
+        return self._masters.call(api.UpdateJob(spec))
 
     def delete(self, id: str) -> None:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
@@ -802,6 +839,10 @@ class JobHandle:
     def restart(self, member: str = "") -> JobInfo:
         """Restart the members of the long-running job. See `Client.restart`."""
         return self.client.restart(self.id, member)
+
+    def update(self, new: JobSpec | Mapping[str, Any]) -> JobChange:
+        """Change the long-running job. See `Client.update`."""
+        return self.client.update(self.id, new)
 
     def delete(self) -> None:
         """Delete the ended job. See `Client.delete`."""

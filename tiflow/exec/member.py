@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import faulthandler
 import os
 import signal
 import socket
@@ -13,9 +14,10 @@ from tiflow.exec import MEMBER_FD_VARIABLE, member_log, member_protocol
 from tiflow.exec.member_log import MemberLog
 from tiflow.exec.member_protocol import Link
 from tiflow.exec.results import ResultTooLarge
-from tiflow.framework.port import Envelope, Handler, Report, Request, Response, WorkerGroup
+from tiflow.framework.port import Envelope, Handler, Report, Request, Response
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.types import find_member
+from tiflow.spec.model import GroupSpec
 
 
 class _AgentPort:
@@ -24,11 +26,11 @@ class _AgentPort:
     def __init__(self, agent: Link) -> None:
         self._agent = agent
 
-    async def start_workers(self, group: WorkerGroup, once: tuple[int, int]) -> None:
-        await self._agent.ask(member_protocol.StartWorkers(group, once))
+    async def start_worker(self, worker: GroupSpec, number: int) -> None:
+        await self._agent.ask(member_protocol.StartWorker(worker, number))
 
-    async def stop_workers(self, group: str, start: int, stop: int, once: tuple[int, int], *, forget: bool) -> None:
-        await self._agent.ask(member_protocol.StopWorkers(group, start, stop, forget, once))
+    async def stop_worker(self, name: str, number: int, *, remove: bool) -> None:
+        await self._agent.ask(member_protocol.StopWorker(name, number, remove))
 
     async def deliver(self, envelope: Envelope) -> None:
         await self._agent.ask(member_protocol.Deliver(envelope))
@@ -50,6 +52,9 @@ class _AgentPort:
     def report(self, report: Report) -> None:
         self._agent.tell(member_protocol.Reported(report))
 
+    def stuck(self, reason: str) -> None:
+        self._agent.tell(member_protocol.Stuck(reason))
+
 
 class _Process:
     def __init__(self) -> None:
@@ -64,7 +69,7 @@ class _Process:
         running = asyncio.create_task(self._agent.run())
         running.add_done_callback(self._on_disconnect)
         begin = await self._begun
-        sys.path[:0] = begin.path
+        sys.path[:0] = begin.about.path
         outcome = await self._run_member(begin)
         self._agent.tell(_end_message(begin, outcome))
         self._has_ended = True
@@ -80,11 +85,16 @@ class _Process:
         log = MemberLog(job=about.job_id, task=about.name or "master", attempt=about.attempt)
         try:
             member = find_member(about.type, about.kind, begin.entry)
+            self._beat(float(member.heartbeat_timeout_s or 0))
         except Exception as error:
             log.exception("member_load_failed", type=about.type)
             return Outcome(error=str(error), final=True)
         member_log.configure_if_used()
         return await run_member(member, about, self._connect, begin.rows, log)
+
+    def _beat(self, timeout_s: float) -> None:
+        self._agent.tell(member_protocol.Heartbeat(timeout_s))
+        asyncio.get_running_loop().call_later(member_protocol.HEARTBEAT_S, self._beat, timeout_s)
 
     def _connect(self, handler: Handler) -> _AgentPort:
         self._handler = handler
@@ -107,7 +117,7 @@ class _Process:
         elif self._handler is None:
             self._early.append(note)
         elif isinstance(note, member_protocol.Rows):
-            self._handler.on_rows(note.rows, note.whole)
+            self._handler.on_rows(note.rows, note.removed)
         elif isinstance(note, member_protocol.Stop):
             self._handler.on_stop(note.reason)
 
@@ -146,6 +156,7 @@ def main() -> None:
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         # the agent sends a message to stop it. A handler, not SIG_IGN, which its child processes would inherit
         signal.signal(signum, lambda signum, frame: None)
+    faulthandler.register(member_protocol.PRINT_STACKS)
     member_log.prepare()
 
     asyncio.run(_run(sock))

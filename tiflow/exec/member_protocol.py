@@ -7,6 +7,7 @@ msgspec and small modules.
 
 import asyncio
 import contextlib
+import signal
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterator
@@ -17,15 +18,18 @@ from msgspec.structs import replace
 
 from tiflow.errors import CLASSES, Internal, NotLeader, TiflowError, Unavailable
 from tiflow.exec.results import Keeper
-from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerGroup, WorkerRow
+from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerRow
 from tiflow.parts import in_parts
-from tiflow.spec.model import ErrorText, Result
+from tiflow.spec.model import ErrorText, GroupSpec, Result
 
 FRAME_BYTES_MAX = 16 << 20
 ROWS_BYTES_MAX = 4 << 20  #: total size of the rows in one frame
 ASKED_MAX = 1_024  #: questions that are answered concurrently; the others are refused and can be retried
 ASKED_BYTES_MAX = 64 << 20  #: limit on the total size of these questions
 UNSENT_BYTES_MAX = 32 << 20  #: limit on unread data; after that the socket is closed
+HEARTBEAT_S = 1.0
+#: makes a member print the stacks of its threads. Its children get the signal, too, and ignore this one by default
+PRINT_STACKS = signal.SIGURG
 
 _LENGTH = struct.Struct("<I")
 
@@ -37,17 +41,15 @@ class Message(Struct, frozen=True, tag_field="op"):
 # ---- questions of a member. The answer is None unless stated otherwise.
 
 
-class StartWorkers(Message, frozen=True, tag="start"):
-    group: WorkerGroup
-    once: tuple[int, int] = (0, 0)  #: number of the request; number below which all requests are answered
+class StartWorker(Message, frozen=True, tag="start"):
+    worker: GroupSpec
+    number: int  #: see `Port.start_worker`
 
 
-class StopWorkers(Message, frozen=True, tag="stop_workers"):
-    group: str
-    start: int
-    stop: int
-    forget: bool
-    once: tuple[int, int] = (0, 0)
+class StopWorker(Message, frozen=True, tag="stop_worker"):
+    name: str
+    number: int
+    remove: bool
 
 
 class Get(Message, frozen=True, tag="get"):
@@ -91,7 +93,6 @@ class Begin(Message, frozen=True, tag="begin"):
     group: str
     index: int
     entry: str  #: `module:Class` of the job type, if the executor's settings have it; "": it is looked up
-    path: tuple[str, ...]  #: directories to insert at the start of sys.path
     keeper: Keeper
     rows: tuple[WorkerRow, ...] | None  #: for a job master: all its workers
     more: bool = False  #: whether more rows follow, before any other message
@@ -99,7 +100,7 @@ class Begin(Message, frozen=True, tag="begin"):
 
 class Rows(Message, frozen=True, tag="rows"):
     rows: tuple[WorkerRow, ...]
-    whole: bool
+    removed: tuple[str, ...] = ()
     more: bool = False  #: whether more rows that belong to `Begin` follow
 
 
@@ -112,6 +113,18 @@ class Stop(Message, frozen=True, tag="stop"):
 
 class Reported(Message, frozen=True, tag="report"):
     report: Report
+
+
+class Heartbeat(Message, frozen=True, tag="heartbeat"):
+    """Sent by the event loop every HEARTBEAT_S."""
+
+    timeout_s: float  #: see `Member.heartbeat_timeout_s`
+
+
+class Stuck(Message, frozen=True, tag="stuck"):
+    """See `Port.stuck`."""
+
+    reason: ErrorText
 
 
 class End(Message, frozen=True, tag="end"):
@@ -128,7 +141,7 @@ class End(Message, frozen=True, tag="end"):
 
 class Asked(Message, frozen=True, tag="ask"):
     id: int
-    what: "StartWorkers | StopWorkers | Get | Put | Keys | Deliver | Call"
+    what: "StartWorker | StopWorker | Get | Put | Keys | Deliver | Call"
 
 
 class Answered(Message, frozen=True, tag="answer"):
@@ -137,8 +150,8 @@ class Answered(Message, frozen=True, tag="answer"):
     error: tuple[str, str] | None = None  #: class name in `tiflow.errors`, and message
 
 
-Question: TypeAlias = StartWorkers | StopWorkers | Get | Put | Keys | Deliver | Call
-Note: TypeAlias = Begin | Rows | Stop | Reported | End
+Question: TypeAlias = StartWorker | StopWorker | Get | Put | Keys | Deliver | Call
+Note: TypeAlias = Begin | Rows | Stop | Reported | Heartbeat | Stuck | End
 Answer: TypeAlias = Response | bytes | list[str] | None
 
 _encode = msgpack.Encoder().encode
@@ -153,7 +166,7 @@ def in_frames(begin: Begin) -> Iterator[Begin | Rows]:
         return
     yield replace(begin, rows=tuple(parts[0]), more=True)
     for number, part in enumerate(parts[1:], start=2):
-        yield Rows(tuple(part), whole=False, more=number < len(parts))
+        yield Rows(tuple(part), more=number < len(parts))
 
 
 def _size(row: WorkerRow) -> int:

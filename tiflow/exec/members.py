@@ -6,17 +6,21 @@ one: the agent adds the name and attempt from the leader's assignment.
 """
 
 import asyncio
+import signal
 import socket
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeAlias
 
 import grpc
 import structlog
+from msgspec import Struct
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.exec import member_protocol
 from tiflow.exec.actions import Run
 from tiflow.exec.command_slot import CommandSlot
+from tiflow.exec.liveness import Liveness
 from tiflow.exec.masters import Masters
 from tiflow.exec.member_protocol import Link
 from tiflow.exec.results import Keeper
@@ -31,18 +35,16 @@ from tiflow.framework.port import (
     Report,
     Request,
     Response,
-    WorkerGroup,
     WorkerRow,
     name_of,
     place_of,
 )
 from tiflow.framework.types import preset_entries
-from tiflow.framework.workers import workers_spec
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.status import from_rpc_error
-from tiflow.spec.model import MASTER_GROUP, Framework
+from tiflow.spec.model import MASTER_GROUP, TASKS_PER_JOB_MAX, Framework
 
 DELIVER_S = 30.0  #: time that another member gets to handle messages or a request
 KEYS_PAGE = 1_000
@@ -65,6 +67,8 @@ class MemberSlot(CommandSlot):
         self.end: member_protocol.End | None = None  #: the outcome that it has sent
         self.stopping = ""  #: reason why it was asked to stop; "": it was not
         self.serving: asyncio.Task[None] | None = None
+        self.watching: asyncio.Task[None] | None = None
+        self.liveness = Liveness()
 
     @property
     def key(self) -> Key:
@@ -88,12 +92,20 @@ class MemberSlot(CommandSlot):
 
     def close(self) -> None:
         super().close()
-        if self.serving is not None:
-            self.serving.cancel()
+        for task in (self.serving, self.watching):
+            if task is not None:
+                task.cancel()
         if self.link is not None:
             self.link.close()
         else:
             self.sock.close()
+
+
+class _Reported(Struct):
+    """The newest report about a member."""
+
+    message: pb.Report
+    status_at_s: float = 0.0  #: monotonic time at which the member reported its status
 
 
 class Members:
@@ -108,18 +120,36 @@ class Members:
         self._channels = channels
         self._here: dict[Key, MemberSlot] = {}
         self._tables: dict[int, dict[str, WorkerRow]] = {}  #: placement of a job master → its workers, by name
-        self._partial: set[int] = set()  #: placements whose table is incomplete
+        self._partial: dict[int, set[str]] = {}  #: placements whose table arrives in parts → the names so far
         self._waiting: dict[int, asyncio.Future[None]] = {}  #: placements of job masters that wait for their table
         self._addresses: dict[Key, str] = {}  #: last known addresses of the executors of other members
-        self._reports: dict[tuple[int, int], pb.Report] = {}  #: (placement, index) → last report of a running member
-        self._unsent: dict[tuple[int, int], pb.Report] = {}
+        self._reports: dict[tuple[int, int], _Reported] = {}  #: (placement, index) → last report of a running member
+        self._unsent: dict[tuple[int, int], _Reported] = {}
 
     # ---- life cycle of a member
 
-    def begin(self, slot: MemberSlot) -> None:
-        """Serve a member whose process was started."""
+    def begin(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+        """Serve and watch a member whose process was started."""
         self._here[slot.key] = slot
-        slot.serving = asyncio.get_running_loop().create_task(self._serve(slot))
+        slot.serving = asyncio.create_task(self._serve(slot))
+        slot.watching = asyncio.create_task(self._watch(slot, send_signal))
+
+    async def _watch(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+        """Report a member that is stuck, and then kill it. One that is being stopped has its grace period."""
+        liveness, reported = slot.liveness, ""
+        while not liveness.expired:
+            await asyncio.sleep(member_protocol.HEARTBEAT_S)
+            if slot.stopping or self._here.get(slot.key) is not slot:
+                return
+            liveness.tick()
+            if liveness.stuck and not reported:
+                log.warning("member_stuck", job=slot.run.assignment.job_id, member=slot.key[1], reason=liveness.stuck)
+                slot.note(f"tiflow: {liveness.stuck}")
+                send_signal(member_protocol.PRINT_STACKS)
+            if liveness.stuck != reported:
+                self._next_report(slot).message.stuck = reported = liveness.stuck
+        slot.end = slot.end or member_protocol.End(error=liveness.stuck)
+        send_signal(signal.SIGKILL)
 
     def stop(self, slot: MemberSlot, reason: str) -> None:
         slot.stopping = reason
@@ -139,17 +169,23 @@ class Members:
         self._reports.pop((placement, slot.run.start), None)
         self._tables.pop(placement, None)
         self._waiting.pop(placement, None)
-        self._partial.discard(placement)
+        self._partial.pop(placement, None)
 
     async def _serve(self, slot: MemberSlot) -> None:
         async def on_ask(what: member_protocol.Question) -> member_protocol.Answer:
             return await self._answer(slot, what)
 
         def on_note(note: member_protocol.Note) -> None:
-            if isinstance(note, member_protocol.Reported):
-                self._take_report(slot, note.report)
-            elif isinstance(note, member_protocol.End):
-                slot.end = note
+            match note:
+                case member_protocol.Reported(report):
+                    self._take_report(slot, report)
+                case member_protocol.Heartbeat(timeout_s):
+                    slot.liveness.beat(timeout_s)
+                case member_protocol.Stuck(reason):
+                    slot.liveness.give_up(reason)
+                case member_protocol.End():
+                    slot.end = note
+                    slot.liveness.give_up("")  # a thread that hangs would keep the process alive
 
         opened = await Link.open(slot.sock, on_ask, on_note)
         rows = await self._rows_for(slot) if slot.is_master else None
@@ -171,11 +207,12 @@ class Members:
                 name=slot.name,
                 attempt=assignment.attempt,
                 config=bytes(slot.run.items[0]) if slot.run.items else work.config,
+                path=work.path,
+                retry=assignment.spec.retry,
             ),
             group=assignment.group,
             index=slot.run.start,
             entry=self._entries.get(work.type, ""),
-            path=work.path,
             keeper=self._keeper,
             rows=rows,
         )
@@ -195,17 +232,19 @@ class Members:
         rows = {member.name: _row(member) for member in members.members}
         placement = members.placement
         if members.whole:
-            self._tables[placement] = rows
-            if len(self._tables) > TABLES_MAX:
-                oldest = next(iter(self._tables))
-                del self._tables[oldest]
-                self._partial.discard(oldest)
-        elif placement in self._tables:
-            self._tables[placement] |= rows
-        if members.more:
-            self._partial.add(placement)
-        else:
-            self._partial.discard(placement)
+            self._tables.setdefault(placement, {})
+            self._partial[placement] = set()
+            self._limit_tables()
+        if (table := self._tables.get(placement)) is None:
+            return
+        table |= rows
+        removed: tuple[str, ...] = ()
+        if placement in self._partial:
+            self._partial[placement].update(rows)
+            if not members.more:
+                removed = tuple(table.keys() - self._partial.pop(placement))
+        for name in removed:
+            del table[name]
         if placement in self._waiting:
             if not members.more:  # a job master starts with the complete table
                 complete = self._waiting.pop(placement)
@@ -214,14 +253,24 @@ class Members:
             return
         slot = next((slot for slot in self._here.values() if slot.run.assignment.placement == placement), None)
         if slot is not None and slot.link is not None:
-            slot.link.tell(member_protocol.Rows(tuple(rows.values()), members.whole))
+            slot.link.tell(member_protocol.Rows(tuple(rows.values()), removed))
+
+    def _limit_tables(self) -> None:
+        """Drop the oldest table of a job master that never started."""
+        if len(self._tables) > TABLES_MAX + len(self._here):
+            running = {slot.run.assignment.placement for slot in self._here.values()}
+            oldest = next(placement for placement in self._tables if placement not in running)
+            del self._tables[oldest]
+            self._partial.pop(oldest, None)
 
     # ---- reports to the leader
 
     def take_reports(self) -> list[pb.Report]:
         """Return the unsent reports, and mark them as sent."""
         reports, self._unsent = list(self._unsent.values()), {}
-        return reports
+        for one in reports:
+            one.message.status_age_ms = round((time.monotonic() - one.status_at_s) * 1_000)
+        return [one.message for one in reports]
 
     def resend_all(self) -> None:
         """Mark all reports as unsent: a new leader does not have the earlier ones."""
@@ -234,32 +283,30 @@ class Members:
     def _take_report(self, slot: MemberSlot, report: Report) -> None:
         if len(report.status) > STATUS_BYTES_MAX or len(report.samples) > SAMPLES_MAX:
             return  # `tiflow.framework` has already rejected it with an error; this is a bypass
-        message = pb.Report(placement=slot.run.assignment.placement, index=slot.run.start, status=report.status)
+        reported = self._next_report(slot)
+        if report.status:
+            reported.message.status, reported.status_at_s = report.status, time.monotonic()
+        del reported.message.samples[:]
         for sample in report.samples:
-            message.samples.add(name=sample.name, value=sample.value, labels=sample.labels, kind=sample.kind)
-        key = (message.placement, message.index)
-        self._reports[key] = self._unsent[key] = message
+            reported.message.samples.add(name=sample.name, value=sample.value, labels=sample.labels, kind=sample.kind)
+
+    def _next_report(self, slot: MemberSlot) -> _Reported:
+        """Return the report about a member, which is sent after the caller has changed it."""
+        placement, index = key = (slot.run.assignment.placement, slot.run.start)
+        self._unsent[key] = self._reports.setdefault(key, _Reported(pb.Report(placement=placement, index=index)))
         self.on_report()
+        return self._reports[key]
 
     # ---- questions of members
 
     async def _answer(self, slot: MemberSlot, what: member_protocol.Question) -> member_protocol.Answer:
+        uid, attempt = slot.run.assignment.job_uid, slot.run.assignment.attempt
         match what:
-            case member_protocol.StartWorkers(group, once):
-                await self._start_workers(slot, group, once)
-            case member_protocol.StopWorkers(group, start, stop, forget, (number, settled)):
-                uid, attempt = slot.run.assignment.job_uid, slot.run.assignment.attempt
-                stopping = api.StopWorkers(
-                    uid=uid,
-                    attempt=attempt,
-                    group=group,
-                    start=start,
-                    stop=stop,
-                    forget=forget,
-                    number=number,
-                    settled=settled,
-                )
-                await self.masters.call(stopping)
+            case member_protocol.StartWorker(worker, number) if slot.is_master:
+                await self.masters.call(api.StartWorkers(uid, attempt, worker, number, number))
+            case member_protocol.StopWorker(name, number, remove) if slot.is_master:
+                group, every = place_of(name)[0], (0, TASKS_PER_JOB_MAX)
+                await self.masters.call(api.StopWorkers(uid, attempt, group, *every, remove, number, number))
             case member_protocol.Get(key):
                 found = await self.masters.call(api.GetCheckpoint(holder=_holder(slot), key=key))
                 return found.value if found is not None else None
@@ -274,14 +321,6 @@ class Members:
             case member_protocol.Call(to, request):
                 return await self._call(slot, to, request)
         return None
-
-    async def _start_workers(self, slot: MemberSlot, group: WorkerGroup, once: tuple[int, int]) -> None:
-        uid, attempt = slot.run.assignment.job_uid, slot.run.assignment.attempt
-        spec = workers_spec(slot.work, group)
-        number, settled = once
-        await self.masters.call(
-            api.StartWorkers(uid=uid, attempt=attempt, group=spec, number=number, settled=settled)
-        )
 
     async def _keys(self, slot: MemberSlot, prefix: str) -> list[str]:
         keys: list[str] = []
@@ -333,7 +372,7 @@ class Members:
         if (address := self._addresses.get(key)) is not None:
             return address
         _, group, index = key
-        member = f"worker {group}/{index}" if group != MASTER_GROUP else "the job master"
+        member = f"worker {group}" if group != MASTER_GROUP else "the job master"
         request = api.ListTasks(id=slot.run.assignment.job_id, group=group, start=index, limit=1)
         tasks = await self.masters.call(request)
         task = tasks[0] if tasks else None
@@ -418,4 +457,5 @@ def _row(member: pb.Member) -> WorkerRow:
         error=member.error,
         status=member.status,
         result=member.result,
+        digest=member.digest,
     )

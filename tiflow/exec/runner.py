@@ -225,7 +225,7 @@ class Runner:
         settings = self.settings
         member = MemberSlot(self._token(run.slot, "m"), run, now(), settings.data_dir, settings.log_bytes_max)
         self._start_command(member, procs.tiflow_program("member"), {}, "")
-        self.members.begin(member)
+        self.members.begin(member, lambda signum: self._guardian.signal(member.token, signum))
 
     def _start_command(self, command: CommandSlot, argv: list[str], env: dict[str, str], cwd: str) -> None:
         run, assignment = command.run, command.run.assignment

@@ -1,39 +1,39 @@
-"""Base classes for long-running jobs: a job master starts workers and supervises them.
+"""Base classes for long-running jobs.
 
-A job in which several workers count the seconds, and resume their count after a crash::
+Most job types extend `Partitioned`. This one counts to 60 in four partitions, and continues after any crash::
 
-    class Counter(Worker):
-        async def run(self):
-            done = await self.load(self.name, 0)
-            for number in range(done, self.config["to"]):
-                await asyncio.sleep(1)
-                await self.save(self.name, number + 1)
+    class Count(Partitioned):
+        def partitions(self):
+            return ["a", "b", "c", "d"]
 
-    class Count(JobMaster):
-        worker = Counter
+        def step(self, partition, cursor):
+            count = (cursor or 0) + 1
+            return count if count < 60 else Done(count)
 
-        async def run(self):
-            for part in range(self.config["parts"]):
-                await self.start_worker(f"part-{part}", {"to": 60})
-            await self.workers_ended()
-
-Test such classes with `tiflow.testing`.
+Job types that coordinate their workers themselves extend `JobMaster` and `Worker`. Test both with `tiflow.testing`.
 """
 
-from tiflow.framework.member import Final, JobMaster, Member, Worker, WorkerView
-from tiflow.framework.port import CANCELED, DRAINED, PAUSED, RESTARTED, TIMEOUT, Request, Response
+from tiflow.framework.member import Final, JobMaster, Member, Worker, WorkerSpec, WorkerView
+from tiflow.framework.partitioned import Done, Partitioned, ranges
+from tiflow.framework.port import CANCELED, DRAINED, MOVED, PAUSED, RESTARTED, TIMEOUT, UPDATED, Request, Response
 
 __all__ = [
     "CANCELED",
     "DRAINED",
+    "MOVED",
     "PAUSED",
     "RESTARTED",
     "TIMEOUT",
+    "UPDATED",
+    "Done",
     "Final",
     "JobMaster",
     "Member",
+    "Partitioned",
     "Request",
     "Response",
     "Worker",
+    "WorkerSpec",
     "WorkerView",
+    "ranges",
 ]

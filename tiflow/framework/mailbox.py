@@ -79,10 +79,7 @@ class Outbox:
             try:
                 await self._deliver(Envelope(self._sender, self._attempt, self._to, self._first, batch))
             except NotFound:
-                async with self._changed:
-                    self.ended = True
-                    self._queue.clear()
-                    self._changed.notify_all()
+                await self.end()
                 return
             async with self._changed:
                 for data in batch:
@@ -90,6 +87,13 @@ class Outbox:
                     self._bytes -= len(data)
                 self._first += len(batch)
                 self._changed.notify_all()
+
+    async def end(self) -> None:
+        """Drop all queued and later messages, because the receiver has ended."""
+        async with self._changed:
+            self.ended = True
+            self._queue.clear()
+            self._changed.notify_all()
 
     def _has_room(self, size: int) -> bool:
         if not self._queue:

@@ -35,10 +35,12 @@ class Member:
     """
 
     job_id: str  #: id of the job
-    name: str  #: name of the worker, for example "part/3"; "": the job master
-    attempt: int  #: number of this attempt, from 1
-    config: dict[str, Any]  #: configuration from the job file (job master) or from `start_workers` (worker)
+    name: str  #: name of the worker, for example "part-3"; "": the job master
+    attempt: int  #: number of this attempt; higher than that of any earlier member of the job with this name
+    config: dict[str, Any]  #: configuration from the job file (job master) or from `set_workers` (worker)
     log: Any  #: structlog logger, bound with job, task and attempt; it writes to the stderr of the task
+    #: seconds for which the event loop may be blocked; then the member is killed and replaced. 0 means unlimited
+    heartbeat_timeout_s: ClassVar[float] = 20.0
     _runtime: "Runtime"
 
     async def on_start(self) -> None:
@@ -65,10 +67,10 @@ class Member:
         When this hook returns, `run` is canceled. The process is killed if it does not end within the grace period.
 
         Args:
-            reason: `CANCELED`: the job was canceled or has ended, or the worker was stopped. `PAUSED`: the job was
-                paused. `DRAINED`: the executor is drained. `RESTARTED`: a user restarted the member. `TIMEOUT`: the
-                attempt exceeded its time limit. After a
-                pause or a drain, another attempt continues the work, later or on another executor.
+            reason: `CANCELED`: the job was canceled or has ended, or the worker is removed or replaced. `PAUSED`: the
+                job was paused. `DRAINED`: the executor is drained. `MOVED`: another executor has fewer workers.
+                `RESTARTED`, `UPDATED`: a user restarted the member, or changed the job. `TIMEOUT`: the attempt
+                exceeded its time limit.
         """
 
     async def on_message(self, sender: str, message: Any) -> None:
@@ -92,6 +94,20 @@ class Member:
             ValueError: The status cannot be encoded or exceeds 16 KiB.
         """
         self._runtime.report(status)
+
+    def expect_progress(self, within_s: float | None) -> None:
+        """Promise to call this method again within `within_s` seconds. None ends the promise.
+
+        A member that breaks its promise is shown as stuck, killed and replaced. This detects hangs that do not block
+        the event loop, such as a thread that waits for a dead connection. The time starts again after the member had
+        to wait for unavailable checkpoints, because a replacement would wait, too.
+
+        Like `report`, `gauge` and `count`, this method may be called in any thread.
+
+        Raises:
+            ValueError: `within_s` is not a positive number.
+        """
+        self._runtime.promise.renew(within_s)
 
     async def save(self, key: str, value: Any) -> None:
         """Save a checkpoint. It is durable when this method returns.
@@ -176,7 +192,7 @@ class Member:
 
 
 class Worker(Member):
-    """The base class of workers. The job master starts them with `JobMaster.start_workers`."""
+    """The base class of workers. The job master declares them with `JobMaster.set_workers`."""
 
     async def send(self, message: Any) -> None:
         """Send a message to the job master.
@@ -193,10 +209,24 @@ class Worker(Member):
         await self._runtime.send(MASTER, message)
 
 
+class WorkerSpec(Struct, frozen=True):
+    """The declaration of a worker that needs more than a config. See `JobMaster.set_workers`."""
+
+    config: Mapping[str, Any] = {}  #: `Member.config` of the worker
+    kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`; by default the class `JobMaster.worker`
+    selectors: Sequence[str] = ()  #: conditions on the labels of executors, for example "zone=eu"
+    #: its needs, like [resources] in a job file
+    resources: Mapping[str, float | str] = {}
+    #: how the workers of its kind are spread; `PlacementPolicy(max_per_executor=1)` puts each on another executor
+    placement: PlacementPolicy = PlacementPolicy()
+    retry: RetryPolicy | None = None  #: when it is started again after a failure; by default as the job file says
+    grace_s: float = 5.0  #: seconds between `on_stop` and SIGKILL
+
+
 class WorkerView(Struct):
     """The state of a worker, as its job master sees it. The object is updated in place."""
 
-    name: str  #: for example "part/3"
+    name: str  #: for example "part-3"
     kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`
     state: str = "waiting"  #: waiting, placed, running, succeeded, failed or canceled
     attempt: int = 1  #: number of the current or next attempt; 0: the worker has ended
@@ -215,7 +245,7 @@ class WorkerView(Struct):
 
 
 class JobMaster(Member):
-    """The base class of job masters. A job master starts the workers of a job, and the job ends with it.
+    """The base class of job masters. A job master declares the workers of a job, and the job ends with it.
 
     The result of the job master is the result of the job. Workers that still run when it ends are stopped.
 
@@ -226,14 +256,27 @@ class JobMaster(Member):
 
     worker: ClassVar[type[Worker] | None] = None  #: class of the workers
     kinds: ClassVar[Mapping[str, type[Worker]]] = {}  #: classes by kind, for jobs with several kinds of workers
+    #: keys of the config that `tiflow job update` and `tiflow job submit --from` may change; None means all. Leave
+    #: out those on which the meaning of checkpoints depends
+    updatable: ClassVar[Sequence[str] | None] = None
 
     @classmethod
     def check(cls, config: dict[str, Any]) -> None:
         """Raise ValueError if the job cannot run with this configuration.
 
         The message should name the key, the value and the remedy. This method is called before a job is submitted, if
-        the job type is installed there, and at the start of each attempt of the job master.
+        the job type is installed there, before an update, and at the start of each attempt of the job master.
         """
+
+    @classmethod
+    def _check_config(cls, config: dict[str, Any]) -> None:
+        """Call `check`. Base classes add their checks here, so that users need not call `super().check`."""
+        cls.check(config)
+
+    @classmethod
+    def _updatable_keys(cls) -> list[str] | None:
+        keys = cls.updatable
+        return None if keys is None else [keys] if isinstance(keys, str) else list(keys)
 
     @classmethod
     def kinds_by_name(cls) -> dict[str, type[Worker]]:
@@ -243,76 +286,28 @@ class JobMaster(Member):
     @property
     def workers(self) -> Mapping[str, WorkerView]:
         """All workers of the job by name, including those that earlier attempts of the job master started."""
-        return self._runtime.views
+        return self._runtime.team.views
 
-    async def start_worker(self, name: str, config: Mapping[str, Any], **options: Any) -> WorkerView:
-        """Start a worker, unless it already exists. See `start_workers` for the options and errors."""
-        (view,) = await self.start_workers(name, [config], **options)
-        return view
+    async def set_workers(self, workers: Mapping[str, Mapping[str, Any] | WorkerSpec]) -> None:
+        """Declare all workers that the job should have. tiflow starts, stops and replaces workers to match.
 
-    async def start_workers(
-        self,
-        name: str,
-        configs: Sequence[Mapping[str, Any]],
-        *,
-        kind: str = "",
-        selectors: Sequence[str] = (),
-        resources: Mapping[str, float | str] | None = None,
-        placement: PlacementPolicy | None = None,
-        retry: RetryPolicy | None = None,
-        grace_s: float = 5.0,
-    ) -> list[WorkerView]:
-        """Start a group of workers, one for each config, unless the group already exists.
+        A worker whose declaration is unchanged is left alone, whether it runs or has ended. So each attempt of the
+        job master can declare its workers again. Workers that are no longer declared, or differently, have ended
+        before any new one starts. When this method returns, `workers` has exactly these names.
 
-        Each attempt of the job master can therefore start all groups again: running workers are left alone.
+        Example::
+
+            await self.set_workers({f"part-{n}": {"part": n} for n in range(self.config["workers"])})
 
         Args:
-            name: Name of the group. The workers are called `name/0`, `name/1` and so on; a single worker just `name`.
-            configs: `Member.config` of each worker.
-            kind: Key of their class in `kinds`. Default: the class `worker`.
-            selectors: Conditions on the labels of executors, as in a job file: `["zone=eu"]`.
-            resources: Needs of each worker, as in a job file: `{"cpu": 0.5, "memory": "1GiB", "gpu": 1}`.
-            placement: How the workers are spread over the executors. `PlacementPolicy(max_per_executor=1)` puts each
-                on another executor.
-            retry: When a failed worker is started again. Attempts that were paused, drained or lost with their
-                executor do not count as failures.
-            grace_s: Seconds between `on_stop` and SIGKILL.
+            workers: By name, the config of each worker or a `WorkerSpec`; at most 999. Names consist of letters,
+                digits, ".", "_" and "-".
 
         Raises:
-            AlreadyExists: The group already exists with other configs or options.
-            InvalidArgument, ValueError: An argument is invalid. The message names it.
+            ValueError: A declaration is invalid. The message names it. No worker was changed.
+            ResourceExhausted: A quota of the project is reached.
         """
-        return await self._runtime.start_workers(
-            name,
-            configs,
-            kind=kind or DEFAULT_KIND,
-            selectors=selectors if isinstance(selectors, str) else tuple(selectors),
-            resources=dict(resources or {}),
-            placement=placement or PlacementPolicy(),
-            retry=retry or RetryPolicy(),
-            grace_ms=_ms("grace_s", grace_s),
-        )
-
-    async def stop_worker(self, name: str) -> None:
-        """Stop a worker. It is not started again. Stopping a worker twice is harmless.
-
-        Raises:
-            ValueError: The worker does not exist.
-        """
-        await self._runtime.stop_worker(name)
-
-    async def forget_workers(self, name: str) -> None:
-        """Remove a group of workers that have all ended, so that its name can be used again.
-
-        A job may have 1,000 groups at the same time.
-
-        Args:
-            name: The name that was given to `start_workers` or `start_worker`.
-
-        Raises:
-            ValueError: A worker of the group has not ended.
-        """
-        await self._runtime.forget_workers(name)
+        await self._runtime.set_workers(self.kinds_by_name(), workers)
 
     async def workers_ended(self) -> None:
         """Wait until all workers have ended and the hooks for their ends have returned. Await this only in `run`."""
@@ -325,7 +320,7 @@ class JobMaster(Member):
             ValueError: The worker does not exist, or the message cannot be encoded or exceeds 1 MiB.
         """
         if to not in self.workers:
-            raise ValueError(f"worker {to[:128]!r} not found")
+            raise ValueError(f"worker {to!r:.130} not found")
         await self._runtime.send(to, message)
 
     async def on_started(self, worker: WorkerView) -> None:
@@ -342,9 +337,3 @@ class JobMaster(Member):
 
     async def on_status(self, worker: WorkerView) -> None:
         """React to a new `worker.status`. If reports arrive faster than this hook returns, only the newest counts."""
-
-
-def _ms(name: str, seconds: float) -> int:
-    if not isinstance(seconds, int | float) or not 0 <= seconds < 1e9:
-        raise ValueError(f"{name} = {seconds!r}: must be a number of seconds, 0 or more")
-    return round(seconds * 1_000)

@@ -3,8 +3,7 @@
 In a cluster, the environment is the agent of the executor, at the other end of a socket (`tiflow.exec.member`). In a
 test it is `tiflow.testing`. Values cross this interface as msgpack bytes.
 
-A worker is named after its group, for example `copy`, or `copy/3` if the group has several workers. The name of the
-job master is `""`.
+Each worker is a task group of its own, with the name of the worker. The name of the job master is `""`.
 """
 
 from collections.abc import Sequence
@@ -13,7 +12,7 @@ from typing import Final, Protocol, TypeAlias
 from msgspec import Struct
 
 from tiflow.spec.model import MASTER_GROUP as MASTER_GROUP
-from tiflow.spec.model import PlacementPolicy, RetryPolicy
+from tiflow.spec.model import POOL_GROUPS_MAX, GroupSpec, RetryPolicy
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 ENVELOPE_BYTES_MAX: Final = 2 << 20  #: total size of the messages in an envelope
@@ -21,7 +20,11 @@ BODY_BYTES_MAX: Final = 8 << 20  #: body of a request or response
 CHECKPOINT_BYTES_MAX: Final = 4 << 20
 STATUS_BYTES_MAX: Final = 16 << 10
 SAMPLES_MAX: Final = 64  #: metrics per member
+WORKERS_MAX: Final = POOL_GROUPS_MAX - 1  #: per job; the job master is a group, too
 MASTER: Final = ""  #: name of the job master
+#: method of the request in which the leader asks a job master whether it accepts a new config. The body is the
+#: config; the answer has status 200, or 400 and the reason
+CHECK_UPDATE: Final = "CHECK-UPDATE"
 
 #: names below /api/v1/jobs/ID/ that are reserved for tiflow; the routes of members cannot start with them
 RESERVED_ROUTES: Final = frozenset(
@@ -44,10 +47,12 @@ RESERVED_ROUTES: Final = frozenset(
 )
 
 StopReason: TypeAlias = str  #: why a member is stopped: one of the following constants
-CANCELED: Final = "canceled"  #: the job was canceled or has ended, or its job master stopped the worker
+CANCELED: Final = "canceled"  #: the job was canceled or has ended, or the worker is removed or replaced
 PAUSED: Final = "paused"  #: the job was paused
 DRAINED: Final = "drained"  #: the executor is drained
 RESTARTED: Final = "restarted"  #: a user restarted the member or the job
+UPDATED: Final = "updated"  #: a user changed the job, so its job master starts again
+MOVED: Final = "moved"  #: the worker continues on an executor with fewer workers
 TIMEOUT: Final = "timeout"  #: the attempt exceeded its time limit
 
 # how an attempt ended that is followed by another one (`WorkerRow.last_end`)
@@ -57,7 +62,7 @@ HANDED_BACK: Final = "handed back"  #: the job was paused, or the executor was d
 
 
 def name_of(group: str, index: int, count: int) -> str:
-    """Return the name of a member: worker `index` of a group of `count` workers, or the job master."""
+    """Return the name of a member. Only job masters of older releases start groups with several workers."""
     if group == MASTER_GROUP:
         return MASTER
     return group if count == 1 else f"{group}/{index}"
@@ -69,7 +74,7 @@ def place_of(name: str) -> tuple[str, int]:
     if not slash:
         return group, 0
     if not index.isdecimal() or len(index) > 9:
-        raise ValueError(f"worker name {name[:140]!r}: must be GROUP or GROUP/INDEX, for example copy/3")
+        raise ValueError(f"worker name {name[:140]!r}: must not contain a slash")
     return group, int(index)
 
 
@@ -83,19 +88,8 @@ class About(Struct, frozen=True):
     name: str
     attempt: int
     config: bytes  #: msgpack
-
-
-class WorkerGroup(Struct, frozen=True, kw_only=True):
-    """A group of workers to start."""
-
-    name: str
-    kind: str
-    configs: tuple[bytes, ...]  #: configuration of each worker, msgpack
-    selectors: tuple[str, ...] = ()  #: as in a job file, for example "zone=eu"
-    resources: dict[str, float | str] = {}  #: as in a job file
-    placement: PlacementPolicy = PlacementPolicy()
-    retry: RetryPolicy = RetryPolicy()
-    grace_ms: int = 5_000  #: time between `on_stop` and SIGKILL
+    path: tuple[str, ...] = ()  #: directories in front of sys.path; workers inherit them
+    retry: RetryPolicy = RetryPolicy()  #: workers inherit it, too
 
 
 class WorkerRow(Struct, frozen=True):
@@ -116,6 +110,7 @@ class WorkerRow(Struct, frozen=True):
     error: str = ""  #: error of the newest failure
     status: bytes = b""  #: newest status that the worker reported, msgpack; empty: none
     result: bytes = b""  #: return value, msgpack; empty: the worker has not succeeded
+    digest: bytes = b""  #: digest of its declaration; empty: the job master has stopped it
 
 
 class Envelope(Struct, frozen=True):
@@ -156,20 +151,20 @@ class Sample(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """The status and the metrics of a member. Each report replaces the previous one."""
+    """The status and the metrics of a member. They replace the previous ones."""
 
-    status: bytes  #: msgpack
+    status: bytes  #: msgpack; empty: there is no new one
     samples: tuple[Sample, ...] = ()
 
 
 class Handler(Protocol):
     """The calls from the environment to a member."""
 
-    def on_rows(self, rows: Sequence[WorkerRow], whole: bool) -> None:
+    def on_rows(self, rows: Sequence[WorkerRow], removed: Sequence[str]) -> None:
         """Update the job master's view of its workers.
 
-        `rows` are the workers that have changed, or all workers if `whole`. They may be older than the answers to
-        requests that the job master sent in the meantime.
+        `rows` are new or have changed; `removed` are names. Both may be older than the answers to requests that the
+        job master sent in the meantime.
         """
 
     async def on_envelope(self, envelope: Envelope) -> None:
@@ -191,15 +186,14 @@ class Port(Protocol):
     - InvalidArgument, ResourceExhausted: the user must correct the call.
     """
 
-    async def start_workers(self, group: WorkerGroup, once: tuple[int, int]) -> None:
-        """Start a group of workers, unless it exists. Raises AlreadyExists if the existing group differs.
+    async def start_worker(self, worker: GroupSpec, number: int) -> None:
+        """Start a worker, unless it exists.
 
-        `once` consists of the number of this request and a number below which all requests of this attempt are
-        completed. Late duplicates of completed requests are ignored.
+        All requests of this attempt with a lower `number` are completed, so late duplicates of them are ignored.
         """
 
-    async def stop_workers(self, group: str, start: int, stop: int, once: tuple[int, int], *, forget: bool) -> None:
-        """Cancel the workers [start, stop) of a group. With `forget`, remove the group if all have ended."""
+    async def stop_worker(self, name: str, number: int, *, remove: bool) -> None:
+        """Cancel a worker. With `remove`, remove it if it has ended."""
 
     async def deliver(self, envelope: Envelope) -> None:
         """Deliver messages, and return when the receiver has acknowledged them."""
@@ -215,3 +209,6 @@ class Port(Protocol):
     async def keys(self, prefix: str) -> list[str]: ...
 
     def report(self, report: Report) -> None: ...
+
+    def stuck(self, reason: str) -> None:
+        """Have this attempt killed and replaced, because it has not made the progress that it promised."""

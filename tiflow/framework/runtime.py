@@ -7,19 +7,21 @@ returns, an exception is raised, the member is stopped, or a later attempt repla
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
-from weakref import WeakValueDictionary
 
 from msgspec import Struct, msgpack
 
-from tiflow.errors import FailedPrecondition, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, OutcomeUnknown, Unavailable
 from tiflow.framework.endpoints import Metrics, Routes
 from tiflow.framework.mailbox import Inbox, Outbox, encode_message
-from tiflow.framework.member import Final, JobMaster, Member, WorkerView
+from tiflow.framework.member import Final, JobMaster, Member
 from tiflow.framework.port import (
     BODY_BYTES_MAX,
+    CHECK_UPDATE,
     CHECKPOINT_BYTES_MAX,
     STATUS_BYTES_MAX,
     About,
@@ -30,12 +32,11 @@ from tiflow.framework.port import (
     Request,
     Response,
     StopReason,
-    WorkerGroup,
     WorkerRow,
-    name_of,
-    place_of,
 )
+from tiflow.framework.promise import Promise
 from tiflow.framework.team import Change, Team
+from tiflow.framework.updates import CONFIG_KEY, answer_update, check_against_checkpoints
 from tiflow.spec.failures import cause_of, cut, describe, traceback_of
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 
@@ -91,6 +92,8 @@ class Runtime:
     ) -> None:
         self.metrics = Metrics(self._report_soon)
         self.routes = Routes()
+        self.promise = Promise(lambda reason: self._port.stuck(reason))
+        self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._cls = cls
         self._about = about
         self._log = log
@@ -102,26 +105,18 @@ class Runtime:
         self._started = asyncio.Event()  #: set when `on_start` has returned
         self._hook_lock = asyncio.Lock()  #: held while a hook or a message is handled
         self._hook_task: asyncio.Task[Any] | None = None  #: the task that holds this lock
-        self._changed = asyncio.Condition()  #: notified when the state of workers has changed
         self._tasks: set[asyncio.Task[Any]] = set()
         self._inbox = Inbox(self._handle_message)
         self._outboxes: dict[str, Outbox] = {}
         self._senders: dict[str, asyncio.Task[None]] = {}
         self._receiver_events: dict[str, asyncio.Event] = {}  #: by receiver: set when it runs, to retry at once
         self._saves: dict[str, asyncio.Task[None]] = {}  #: by key: the newest write that is not yet durable
-        self._group_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  #: by group
-        self._last_request = 0  #: number of the last request about a group
-        self._open_requests: set[int] = set()  #: numbers of requests that were neither answered nor abandoned
-        self._status = b""
+        self._status: deque[bytes] = deque(maxlen=1)  #: the newest status, until it is sent; threads append to it
         self._reporting: asyncio.TimerHandle | None = None
         self._reported_at = float("-inf")
         self._member: Member | None = None
-        self._team = Team(rows)  # before `connect`, after which updates may arrive
+        self.team = Team(rows, self._retry_while_unavailable)  # before `connect`, after which updates may arrive
         self._port = connect(self)
-
-    @property
-    def views(self) -> dict[str, WorkerView]:
-        return self._team.views
 
     # ---- the attempt
 
@@ -147,6 +142,7 @@ class Runtime:
         running = self._spawn(self._start_and_run(member))
         self._spawn(self._run_hooks(member))
         await self._wait_any(running, self._outcome, self._stop_reason)
+        self.promise.renew(None)
         if self._outcome.done():
             return self._outcome.result()
         if running.done():
@@ -154,6 +150,8 @@ class Runtime:
         return await self._stop(member, running)
 
     async def _start_and_run(self, member: Member) -> Any:
+        if isinstance(member, JobMaster):
+            await check_against_checkpoints(member, self._about.config)
         await member.on_start()
         self._started.set()
         return await member.run()
@@ -164,7 +162,7 @@ class Runtime:
         if not isinstance(config, dict):
             raise ValueError(f"config is of type {type(config).__name__}: must be a table of keys and values")
         if issubclass(self._cls, JobMaster):
-            self._cls.check(config)
+            self._cls._check_config(config)
         member = self._cls()
         member.job_id, member.name, member.attempt = about.job_id, about.name, about.attempt
         member.config, member.log, member._runtime = config, self._log, self
@@ -304,18 +302,20 @@ class Runtime:
             raise ValueError(f"status cannot be encoded: {error}") from None
         if len(data) > STATUS_BYTES_MAX:
             raise ValueError(f"status: must have at most {STATUS_BYTES_MAX} bytes, got {len(data)}")
-        self._status = data
+        self._status.append(data)
         self._report_soon()
 
     def _report_soon(self) -> None:
-        if self._reporting is None:
-            loop = asyncio.get_running_loop()
+        loop = self._loop
+        if threading.get_ident() != self._thread:
+            loop.call_soon_threadsafe(self._report_soon)
+        elif self._reporting is None:
             self._reporting = loop.call_at(max(loop.time(), self._reported_at + REPORT_S), self._report_now)
 
     def _report_now(self) -> None:
         self._reporting = None
         self._reported_at = asyncio.get_running_loop().time()
-        self._port.report(Report(self._status, self.metrics.samples()))
+        self._port.report(Report(self._status.pop() if self._status else b"", self.metrics.samples()))
 
     async def save(self, key: str, value: Any) -> None:
         try:
@@ -329,7 +329,8 @@ class Runtime:
         await self._put(_key(key), data)
 
     async def load(self, key: str, default: Any) -> Any:
-        data = await self._retry_while_unavailable(lambda: self._port.get(_key(key)))
+        with self.promise.waiting():
+            data = await self._retry_while_unavailable(lambda: self._port.get(_key(key)))
         return default if data is None else msgpack.decode(data)
 
     async def discard(self, key: str) -> None:
@@ -349,13 +350,16 @@ class Runtime:
 
         task = self._saves[key] = self._spawn(put())
         try:
-            await asyncio.shield(task)
+            with self.promise.waiting():
+                await asyncio.shield(task)
         finally:
             if task.done() and self._saves.get(key) is task:
                 del self._saves[key]
 
     async def saved(self, prefix: str) -> list[str]:
-        return await self._retry_while_unavailable(lambda: self._port.keys(prefix))
+        with self.promise.waiting():
+            keys = await self._retry_while_unavailable(lambda: self._port.keys(prefix))
+        return [key for key in keys if key != CONFIG_KEY]
 
     async def request(self, to: str, request: Request) -> Response:
         if not request.path.startswith("/"):
@@ -386,106 +390,42 @@ class Runtime:
         for outbox in list(self._outboxes.values()):
             await outbox.flush()
 
-    async def start_workers(
-        self, name: str, configs: Sequence[Mapping[str, Any]], **options: Any
-    ) -> list[WorkerView]:
-        assert issubclass(self._cls, JobMaster), "only job masters start workers"
-        kinds = self._cls.kinds_by_name()
-        if options["kind"] not in kinds:
-            raise ValueError(
-                f"kind = {options['kind']!r}: must be one of the kinds of the job type:"
-                f" {', '.join(sorted(kinds)) or 'it has none'}"
-            )
-        if isinstance(options["selectors"], str):
-            raise ValueError(
-                f'selectors = "{options["selectors"]}": must be a list, for example ["{options["selectors"]}"]'
-            )
-        if isinstance(configs, Mapping | str):
-            raise ValueError(f"configs of workers {name!r}: must be a list with one dict per worker")
-        if not configs:
-            raise ValueError(f"configs of workers {name!r}: must not be empty; give one config per worker")
-        try:
-            encoded = tuple(_encode(dict(config)) for config in configs)
-        except _ENCODE_ERRORS as error:
-            raise ValueError(f"configs of workers {name!r} cannot be encoded: {error}") from None
-        group = WorkerGroup(name=name, configs=encoded, **options)
-        names = [name_of(name, index, len(configs)) for index in range(len(configs))]
-        self._team.expect(names)
-        try:
-            async with self._once(name) as once:
-                await self._retry_while_unavailable(lambda: self._port.start_workers(group, once))
-        except TiflowError:
-            self._team.cancel_expected(names)
-            raise
-        return self._team.add(names, options["kind"])
+    async def set_workers(self, kinds: Collection[str], workers: Mapping[str, Any]) -> None:
+        from tiflow.framework.declarations import groups_for  # workers start faster without the validator
 
-    async def stop_worker(self, name: str) -> None:
-        if name not in self.views:
-            raise ValueError(f"worker {name[:128]!r} not found; workers: {_listed(self.views)}")
-        group, index = place_of(name)
-        async with self._once(group) as once:
-            await self._retry_while_unavailable(
-                lambda: self._port.stop_workers(group, index, index + 1, once, forget=False)
-            )
-
-    async def forget_workers(self, name: str) -> None:
-        workers = self._team.of_group(name)
-        for view in workers:
-            if not view.ended:
-                raise ValueError(f"worker {view.name} is {view.state}; stop it, and wait for its end")
-        if not workers:
-            return
-        async with self._once(name) as once:
-            await self._retry_while_unavailable(
-                lambda: self._port.stop_workers(name, 0, len(workers), once, forget=True)
-            )
-        for view in workers:  # new workers of the same name number their messages from 1
-            self._inbox.forget(view.name)
-            self._outboxes.pop(view.name, None)
-            if (sender := self._senders.pop(view.name, None)) is not None:
-                sender.cancel()
-        self._team.forget(name)
-
-    @asynccontextmanager
-    async def _once(self, group: str) -> AsyncIterator[tuple[int, int]]:
-        """Number a request about a group: yield its number, and the lowest number of an open request.
-
-        The requests of a group run one at a time. Otherwise workers could be forgotten while the request that started
-        them is still being retried.
-        """
-        async with self._group_locks.setdefault(group, asyncio.Lock()):
-            self._last_request += 1
-            number = self._last_request
-            self._open_requests.add(number)
-            try:
-                yield number, min(self._open_requests)
-            finally:
-                self._open_requests.discard(number)
+        wanted = groups_for(self._about, kinds, workers)
+        # continue if the caller is canceled: the next call must not find requests whose outcome is unknown
+        await asyncio.shield(self._spawn(self.team.reconcile(self._port, wanted)))
 
     async def workers_ended(self) -> None:
         if asyncio.current_task() is self._hook_task:
             raise RuntimeError("deadlock: workers_ended waits for all hooks, including this one; await it in `run`")
-        async with self._changed:
-            await self._changed.wait_for(lambda: self._team.ended)
+        await self.team.all_ended()
         await self._changes.join()  # `run` may depend on the effects of the hooks
 
     # ---- `Handler`
 
-    def on_rows(self, rows: Sequence[WorkerRow], whole: bool) -> None:
-        changes = self._team.update(rows)
+    def on_rows(self, rows: Sequence[WorkerRow], removed: Sequence[str]) -> None:
+        changes = self.team.update(rows, removed)
+        for name in removed:  # messages to a worker are not for its successor of the same name
+            self._inbox.forget(name)
+            if name in self._outboxes:
+                self._senders.pop(name).cancel()
+                self._spawn(self._outboxes.pop(name).end())
         for row in rows:
             if row.state == "running" and (event := self._receiver_events.get(row.name)) is not None:
                 event.set()
         if self._member is not None:  # otherwise it starts with the current state
             for change in changes:
                 self._queue_hook(change)
-        self._spawn(self._notify_changed())
 
     async def on_envelope(self, envelope: Envelope) -> None:
         await self._started.wait()
         await self._inbox.receive(envelope)
 
     async def on_request(self, request: Request) -> Response:
+        if request.method == CHECK_UPDATE and issubclass(self._cls, JobMaster):
+            return answer_update(self._cls, self._about.config, request.body)
         await self._started.wait()
         return await self.routes.answer(request)
 
@@ -500,10 +440,6 @@ class Runtime:
             self._queued_statuses.add(change.worker.name)
         self._changes.put_nowait(change)
 
-    async def _notify_changed(self) -> None:
-        async with self._changed:
-            self._changed.notify_all()
-
     async def _handle_message(self, sender: str, message: Any) -> None:
         """Handle a message. If that raises, the attempt ends, and the next attempt receives the message again."""
         async with self._exclusive():
@@ -517,9 +453,3 @@ def _key(key: str) -> str:
     if not _is_key(key):
         raise ValueError(f"key {key[:300]!r}: must have 1 to 255 printable ASCII characters without spaces")
     return key
-
-
-def _listed(names: Mapping[str, object]) -> str:
-    """Return up to 10 names for an error message."""
-    shown = sorted(names)[:10]
-    return ", ".join(shown + ["…"] * (len(names) > len(shown))) or "none"

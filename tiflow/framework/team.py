@@ -1,11 +1,20 @@
-"""The workers of a job master, and the hooks to call when they change."""
+"""The workers of a job master: their state, the hooks to call when it changes, and the steps to the declared set."""
 
-from collections.abc import Iterable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import TypeAlias
 
 from msgspec import Struct, msgpack
 
 from tiflow.framework.member import WorkerView
-from tiflow.framework.port import FAILED, LOST, WorkerRow, place_of
+from tiflow.framework.port import FAILED, LOST, Port, WorkerRow
+from tiflow.spec.model import Framework, GroupSpec
+
+REQUESTS_MAX = 32  #: requests to the leader at the same time
+
+#: repeats a call of the port until it is answered
+Retrying: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
 
 class Change(Struct, frozen=True):
@@ -18,50 +27,73 @@ class Change(Struct, frozen=True):
 class Team:
     """The workers of a job, as the job master sees them.
 
-    Only this attempt of the job master starts and forgets workers, so this class decides which workers exist. The
-    rows from the leader only update their state. They may be older than the answer to a request: a new worker may
-    still be missing, and a forgotten one still included.
+    The rows from the leader are the only source. After each request, `reconcile` waits until they show its effect. So
+    a row of a removed worker is never mistaken for one of its successor with the same name.
     """
 
-    def __init__(self, rows: Iterable[WorkerRow]) -> None:
+    def __init__(self, rows: Iterable[WorkerRow], retrying: Retrying) -> None:
         self.views: dict[str, WorkerView] = {}
-        self._expected: set[str] = set()  #: names of requested workers, whose rows may come before the answer
-        for row in rows:
-            self._update_view(self.views.setdefault(row.name, WorkerView(row.name)), row)
+        self._digests: dict[str, bytes] = {}
+        self._retrying = retrying
+        self._changed = asyncio.Event()
+        self._reconciling = asyncio.Lock()
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._number = 0  #: see `Port.start_worker`
+        self.update(rows, ())
 
-    def expect(self, names: Sequence[str]) -> None:
-        """Accept rows of these workers, which are about to be requested."""
-        self._expected.update(names)
-
-    def cancel_expected(self, names: Sequence[str]) -> None:
-        """Undo `expect` after the request was refused."""
-        self._expected.difference_update(names)
-
-    def add(self, names: Sequence[str], kind: str) -> list[WorkerView]:
-        """Return the views of workers that now exist. Create those for which no row has arrived yet."""
-        for name in names:
-            self.views.setdefault(name, WorkerView(name, kind))
-        return [self.views[name] for name in names]
-
-    def of_group(self, group: str) -> list[WorkerView]:
-        """Return the workers of a group."""
-        return [view for view in self.views.values() if place_of(view.name)[0] == group]
-
-    def forget(self, group: str) -> None:
-        """Remove the workers of a group."""
-        for view in self.of_group(group):
-            del self.views[view.name]
-            self._expected.discard(view.name)
-
-    def update(self, rows: Iterable[WorkerRow]) -> list[Change]:
+    def update(self, rows: Iterable[WorkerRow], removed: Iterable[str]) -> list[Change]:
         """Update the workers, and return the hooks to call."""
         changes = []
         for row in rows:
-            if row.name in self._expected and row.name not in self.views:
-                self.views[row.name] = WorkerView(row.name, row.kind)
-            if (view := self.views.get(row.name)) is not None:
-                changes += [Change(hook, view) for hook in self._update_view(view, row)]
+            view = self.views.setdefault(row.name, WorkerView(row.name))
+            self._digests[row.name] = row.digest
+            changes += [Change(hook, view) for hook in self._update_view(view, row)]
+        for name in removed:
+            del self.views[name], self._digests[name]
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
         return changes
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait until a condition on the workers is true."""
+        while not condition():
+            await self._changed.wait()
+
+    async def all_ended(self) -> None:
+        """Wait until all workers have ended, other than for being replaced."""
+        while True:
+            await self.until(lambda: self.ended)
+            async with self._reconciling:
+                if self.ended:
+                    return
+
+    async def reconcile(self, port: Port, wanted: Mapping[str, GroupSpec]) -> None:
+        """Make the workers equal to `wanted`. If the job master dies meanwhile, its next attempt continues here."""
+        async with self._reconciling:
+            old = [name for name in self.views if name not in wanted or self._digests[name] != _digest(wanted[name])]
+            await self._for_each(old, partial(port.stop_worker, remove=False), lambda name: self.views[name].ended)
+            await self._for_each(old, partial(port.stop_worker, remove=True), lambda name: name not in self.views)
+            await self._for_each(
+                [name for name in wanted if name not in self.views],
+                lambda name, number: port.start_worker(wanted[name], number),
+                lambda name: name in self.views,
+            )
+            self.views = {name: self.views[name] for name in wanted}
+
+    async def _for_each(
+        self, names: Iterable[str], request: Callable[[str, int], Awaitable[None]], is_done: Callable[[str], bool]
+    ) -> None:
+        """Send a request about each worker, and wait for the effects. Then raise the first error, if there is one."""
+        self._number += 1
+
+        async def one(name: str) -> None:
+            async with self._requests:
+                await self._retrying(partial(request, name, self._number))
+            await self.until(partial(is_done, name))
+
+        for error in await asyncio.gather(*map(one, names), return_exceptions=True):
+            if error is not None:
+                raise error
 
     @property
     def ended(self) -> bool:
@@ -92,3 +124,8 @@ class Team:
         view.status, view.error = status, row.error or view.error
         view.result = msgpack.decode(row.result) if row.result else None
         return hooks
+
+
+def _digest(worker: GroupSpec) -> bytes:
+    assert isinstance(worker.work, Framework)
+    return worker.work.config

@@ -112,6 +112,6 @@ def check_config(work: Framework) -> None:
             return  # a module is missing here, but may exist on the executors
         raise
     try:
-        master.check(msgpack.decode(work.config))
+        master._check_config(msgpack.decode(work.config))
     except (ValueError, InvalidArgument) as error:
         raise InvalidField("config", str(error).removeprefix("config: ")) from None

@@ -31,7 +31,7 @@ from tiflow.meta.records import Fence, packet_bytes
 from tiflow.meta.store import packet_max
 from tiflow.meta.tables import is_outage, reason
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group
+from tiflow.sched.model import Group, Job
 from tiflow.sched.state import State
 from tiflow.sched.workers import members
 from tiflow.spec.model import MASTER_GROUP
@@ -167,6 +167,15 @@ class CheckpointService:
 
         return await self._with_timeout(work, wait_s)
 
+    async def inherit(self, job: Job, wait_s: float) -> None:
+        """Copy the checkpoints of the job that this one continues. The first request of each attempt does so, too,
+        so no attempt can start without them."""
+        await self._with_timeout(lambda status: self._inherit(job, status), wait_s)
+
+    async def _inherit(self, job: Job, status: "_WaitStatus") -> None:
+        if job.from_uid:
+            await self._retry_while_unavailable(lambda floor: self._store.copy(job.from_uid, job.uid, floor), status)
+
     async def run(self) -> None:
         """Write queued checkpoints in batches until canceled. Requests that are still waiting then fail."""
         batch: Sequence[_PendingWrite] = ()
@@ -273,11 +282,12 @@ class CheckpointService:
         """Raise the fence of the holder, unless this term has already done so."""
         if holder.attempt == 0 or self._raised.get(_fence_key(holder)) == holder.attempt:
             return
-        if self._machine.state.job_of(holder.uid) is None:
+        if (job := self._machine.state.job_of(holder.uid)) is None:
             raise NotFound(f"job with uid {holder.uid} not found: it was deleted")
         generation = -1
         while generation != self._fence_generation:  # repeat if the database was reverted in the meantime
             generation = self._fence_generation
+            await self._inherit(job, status)
             await self._retry_while_unavailable(lambda floor: self._store.raise_fence(holder, floor), status)
         if len(self._raised) >= FENCES_MAX:
             del self._raised[next(iter(self._raised))]

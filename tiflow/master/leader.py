@@ -20,7 +20,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.framework.port import CANCELED, DRAINED, PAUSED
+from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.archive import Archive
 from tiflow.master.clients import Clients
 from tiflow.master.events import task_event
@@ -28,9 +28,10 @@ from tiflow.master.faults import Faults
 from tiflow.master.items import ItemReader
 from tiflow.master.leases import Leases
 from tiflow.master.members import MemberTracker
-from tiflow.master.orders import Orders
+from tiflow.master.orders import Orders, interruption
 from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
+from tiflow.master.rebalancing import Rebalancing
 from tiflow.master.schedules import due_fires, next_fire_in_ms
 from tiflow.master.session import Session, key_of, revoked_tasks
 from tiflow.master.waits import Waits
@@ -132,6 +133,7 @@ class Leader:
                 group.create_task(self._grant_leases())
                 group.create_task(self._block_tasks())
                 group.create_task(self.members.run())
+                group.create_task(Rebalancing(self._machine, self._proposer, self.placing, self.orders).run())
         except* TiflowError as errors:
             log.info("leadership_ended", term=self.term, reason=str(errors.exceptions[0]))
         finally:
@@ -413,8 +415,7 @@ class Leader:
         ending: dict[str, list[int]] = {}
         for p in placements:
             job = state.jobs[p.job_id]
-            paused = job.paused and job.spec.framework
-            if reason := CANCELED if job.closed else DRAINED if p.id in recall else PAUSED if paused else "":
+            if reason := CANCELED if job.closed else DRAINED if p.id in recall else interruption(job, p):
                 ending.setdefault(reason, []).append(p.id)
         for reason, ids in ending.items():
             revoke = pb.Revoke(term=self.term, placements=sorted(ids), reason=reason)

@@ -20,6 +20,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, T
 from tiflow.master.archive import Archive
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
+from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.proposer import Proposer
@@ -236,7 +237,8 @@ class _Master:
         )
         others = [member for member in self.members if member.address != self.config.advertise_addr]
         self.comparison = Comparison(self.raft, self.machine, others, cluster.ask_status, self.channels)
-        api = Api(self.config.name, lambda: self.service.leader, self.channels, self.service, cluster)
+        framework = FrameworkService(self.service, self.proposer, self.channels)
+        api = Api(self.config.name, lambda: self.service.leader, self.channels, self.service, framework, cluster)
         self.raft.add_to_server(server)
         callers = Callers(self.tls, [member.address for member in self.members])
         server.add_generic_rpc_handlers((ClientServer(api, callers),))

@@ -7,6 +7,7 @@ opens, and after that only changes.
 
 import asyncio
 import re
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct
@@ -21,6 +22,7 @@ from tiflow.sched.model import Job, Placement
 from tiflow.sched.state import State
 from tiflow.sched.workers import WorkerTask, members
 from tiflow.spec.items import is_value
+from tiflow.spec.model import ERROR_CHARS_MAX
 from tiflow.spec.views import MemberInfo, decode_status
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between two updates of a job master, in seconds
@@ -35,6 +37,8 @@ class _Reported(Struct):
 
     placement: int = 0  #: id of the placement whose attempt sent the report
     status: bytes = b""
+    status_at_s: float = 0.0  #: monotonic time at which the member reported it
+    stuck: str = ""  #: why that attempt is stuck; "": it is not
     samples: tuple[pb.Sample, ...] = ()
     error: str = ""  #: error of the newest failed attempt
     ended: tuple[int, str] = (0, "")  #: the newest attempt that did not succeed, and how it ended
@@ -97,7 +101,9 @@ class MemberTracker:
         ):
             return  # the attempt has ended, or the report is invalid
         reported = self._entry((placement.uid, placement.group, report.index))
-        reported.placement, reported.status = placement.id, report.status
+        reported.placement, reported.stuck = placement.id, report.stuck[:ERROR_CHARS_MAX]
+        if report.status:
+            reported.status, reported.status_at_s = report.status, time.monotonic() - report.status_age_ms / 1_000
         reported.samples = tuple(sample for sample in report.samples if _is_metric(sample))
 
     def record_ends(self, events: Iterable[TaskEvent]) -> None:
@@ -111,6 +117,10 @@ class MemberTracker:
                     reported.ended = (placement.attempt, _ENDS[event.kind])
                     if event.kind == "failed":
                         reported.error = event.error
+
+    def forget(self, uid: int, group: str) -> None:
+        """Drop the reports of a worker that was removed, so that a new one of that name does not inherit them."""
+        self._reported.pop((uid, group, 0), None)
 
     def _entry(self, key: Key) -> _Reported:
         reported = self._reported.pop(key, None) or _Reported()
@@ -129,14 +139,16 @@ class MemberTracker:
         found = []
         for member in members(state, job):
             reported = self._reported.get((job.uid, member.group, member.index), _Reported())
+            stuck = reported.stuck if reported.placement in state.placements else ""
             found.append(
                 MemberInfo(
                     name=name_of(member.group, member.index, member.count) or MASTER_GROUP,
-                    state=member.state,
+                    state="stuck" if stuck else member.state,
                     attempt=member.attempt,
                     executor=_executor_name(state, member),
                     status=decode_status(reported.status),
-                    error=member.error or reported.error,
+                    error=stuck or member.error or reported.error,
+                    status_age_s=round(time.monotonic() - reported.status_at_s, 1) if reported.status else None,
                 )
             )
         return found
@@ -178,7 +190,7 @@ class MemberTracker:
 
     def _send_update(self, job: Job, placements: list[Placement], master: Placement, session: Session) -> None:
         state = self._machine.state
-        running = tuple((one.id, one.started, one.left) for one in placements)
+        running = tuple((one.id, one.started, one.left, one.revoked) for one in placements)
         version = (state.job_revision(job), running, self._versions.get(job.uid, 0))
         sent = self._sent.get(job.uid)
         if sent is not None and (sent.session is not session or sent.placement != master.id):
@@ -218,6 +230,7 @@ class MemberTracker:
                 error=member.error or reported.error,
                 status=reported.status,
                 result=member.result if is_value(member.result) else b"",
+                digest=member.digest,
             )
 
 

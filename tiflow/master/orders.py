@@ -7,17 +7,18 @@ import structlog
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.framework.port import DRAINED, PAUSED, RESTARTED
+from tiflow.framework.port import DRAINED, PAUSED, UPDATED
 from tiflow.master.faults import Faults
 from tiflow.master.session import Session, revoked_tasks
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.duties import recalled
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Deleted, Placement, group_spec
+from tiflow.sched.model import Deleted, Job, Placement, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.tasks import blocked_tasks
 from tiflow.spec.items import items_slice
+from tiflow.spec.model import MASTER_GROUP
 
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
 #: maximum size of a message, unless one assignment is larger; gRPC's limit is 16 MiB
@@ -46,7 +47,7 @@ class Orders:
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
         self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
         self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
-        self._paused: set[int] = set()  #: ids of placements of paused framework jobs that were revoked
+        self._interrupted: set[int] = set()  #: ids of placements that were revoked because of `interruption`
 
     def dispatch(self, placed: tuple[Placement, ...]) -> None:
         """Send placements to their executors."""
@@ -85,7 +86,7 @@ class Orders:
         """Tell executors which tasks to stop. Call this only when all earlier placements have been dispatched:
         executors ignore revocations of unknown tasks."""
         self._revoke_closed()
-        self._revoke_paused()
+        self._interrupt_members()
         self._recall(now_ms)
 
     def _revoke_closed(self) -> None:
@@ -105,28 +106,28 @@ class Orders:
             if session := self._sessions.get(executor):
                 session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, placements=sorted(placements))))
 
-    def _revoke_paused(self) -> None:
-        """Stop the members of paused jobs, which do not end by themselves. They wait until the job is resumed."""
-        state = self._machine.state
-        paused = {
-            placement.id: placement
-            for uid in state.framework
-            if state.jobs[state.job_ids[uid]].paused
-            for placement in state.placements_of(uid)
-        }
-        for id, placement in paused.items():
-            if id not in self._paused and (session := self._sessions.get(placement.executor)):
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, placements=[id], reason=PAUSED)))
-        self._paused = set(paused)
+    def _interrupt_members(self) -> None:
+        """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""
+        state, interrupted = self._machine.state, set()
+        for uid in state.framework:
+            job = state.jobs[state.job_ids[uid]]
+            for placement in state.placements_of(uid) if job.paused or job.outdated_below else ():
+                if not (reason := interruption(job, placement)):
+                    continue
+                interrupted.add(placement.id)
+                if placement.id not in self._interrupted and (session := self._sessions.get(placement.executor)):
+                    revoke = pb.Revoke(term=self._term, placements=[placement.id], reason=reason)
+                    session.send(pb.LeaderMessage(revoke=revoke))
+        self._interrupted = interrupted
 
-    def restart(self, placements: Iterable[Placement], start: int, stop: int) -> None:
+    def restart(self, placements: Iterable[Placement], start: int, stop: int, reason: str) -> None:
         """Tell executors to stop the members [start, stop) of these placements, which then start again. If the
         message or this leader is lost, they continue; a user can repeat the command."""
         for placement in placements:
             chosen = pb.TaskRange(start=max(start, placement.start), stop=min(stop, placement.stop))
             if chosen.start < chosen.stop and (session := self._sessions.get(placement.executor)):
                 tasks = [pb.RevokedTasks(placement=placement.id, ranges=[chosen])]
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks, reason=RESTARTED)))
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks, reason=reason)))
 
     def _recall(self, now_ms: int) -> None:
         """Tell drained executors to stop tasks that are placed elsewhere, with a grace period. The executors report
@@ -157,6 +158,13 @@ class Orders:
             for index in blocked_tasks(row)
         ]
         session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term, tasks=tasks)))
+
+
+def interruption(job: Job, placement: Placement) -> str:
+    """Return why a member of a framework job must stop and continue in another attempt; "": it need not."""
+    if job.paused and job.spec.framework:
+        return PAUSED
+    return UPDATED if placement.id < job.outdated_below and placement.group == MASTER_GROUP else ""
 
 
 def assignment(state: State, placement: Placement) -> pb.Assignment:

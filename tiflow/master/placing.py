@@ -51,7 +51,7 @@ class Placing:
         self._looks = Looks()
         self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
 
-    def _targets(self) -> dict[str, int]:
+    def targets(self) -> dict[str, int]:
         """Return the executors that can take tasks now, and how many tasks each may have in total. Executors that are
         disconnected, draining, unhealthy or slow to read their messages are left out. So are those that keep failing,
         unless all do."""
@@ -74,11 +74,11 @@ class Placing:
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
-        return explain(self._machine.state, uid, self._proposer.now_ms(), self._targets(), self._backlog)
+        return explain(self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog)
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
-        return PlaceTasks(tuple(plan(state, now_ms, self._targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks)))
+        return PlaceTasks(tuple(plan(state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks)))
 
     async def place(self, now_ms: int) -> bool:
         """Place all tasks that can be placed now. Return whether to plan again immediately."""
@@ -130,7 +130,7 @@ class Placing:
             return
 
         def first() -> PlaceTasks:
-            places = first_places(self._machine.state, job, groups, self._targets())
+            places = first_places(self._machine.state, job, groups, self.targets())
             return PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token)
 
         self._place_with(first)
@@ -144,7 +144,7 @@ class Placing:
                 return PlaceTasks(())
             # the next plan fills the backlogs: a client that sees a result may want to cancel tasks that have not
             # started
-            now_ms, targets, ending = self._proposer.now_ms(), self._targets(), {ended.executor: count}
+            now_ms, targets, ending = self._proposer.now_ms(), self.targets(), {ended.executor: count}
             return PlaceTasks(tuple(plan(state, now_ms, targets, count, lambda uid, group: 0, self._looks, ending)))
 
         if self._machine.state.waiting:

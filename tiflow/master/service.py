@@ -11,22 +11,18 @@ from itertools import accumulate
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from tiflow.framework.port import place_of
-from tiflow.master.checkpoints import CheckpointService
 from tiflow.master.leader import Leader
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.views import archived_info, check_task, first_error, item_texts, job_info, task_ranges
 from tiflow.master.watch import watch_job, watch_rows
-from tiflow.meta.checkpoints import Holder
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.admission import admit
 from tiflow.sched.commands import (
     AddGroup,
-    AskOnce,
     CancelJob,
     CancelTasks,
     CloseGroups,
@@ -35,8 +31,6 @@ from tiflow.sched.commands import (
     RerunLost,
     ResumeJob,
     RetryTasks,
-    StartWorkers,
-    StopWorkers,
     SubmitJob,
 )
 from tiflow.sched.dependencies import why_not
@@ -44,10 +38,9 @@ from tiflow.sched.jobs import new_groups, runs_again
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Group, Job, JobState, Pruned, Story, TaskState, group_spec, job_state
 from tiflow.sched.story import last_steps, steps_of, steps_of_task
-from tiflow.sched.views import newest_rows, task_state
-from tiflow.spec.model import MEMBER_RETRY, TASKS_PER_JOB_MAX, JobSpec, RetryPolicy
+from tiflow.sched.views import newest_rows
+from tiflow.spec.model import MEMBER_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.views import (
-    Checkpoint,
     EventPage,
     Explanation,
     JobInfo,
@@ -221,33 +214,12 @@ class Service(StateReader):
         return await self._order(ResumeJob(request.id, by=caller.name))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
-        return await self._run_again(
+        return await self.run_again(
             RetryTasks(request.id, request.token, group=request.group, tasks=request.tasks, by=caller.name)
         )
 
-    async def restart_job(self, request: api.RestartJob, caller: Caller) -> JobInfo:
-        leader, job = self.leader, self.state.jobs.get(request.id)
-        if job is not None and not job.spec.framework:
-            raise FailedPrecondition(
-                f"job {job.id} has no job master to restart; `tiflow job retry {job.id}` runs its failed tasks again"
-            )
-        try:
-            group, index = place_of(request.member) if request.member else ("", 0)
-        except ValueError as error:
-            raise InvalidArgument(str(error)) from None
-        tasks = ((index, index + 1),) if "/" in request.member else ()
-        if job is not None and not job.closed and group:
-            check_task(self.state, job, group, index)
-            ended = self.state.groups[job.uid, group].ended
-            if ended or (tasks and task_state(self.state, job, group, index)[0] in TASK_ENDED):
-                raise FailedPrecondition(f"{request.member} of job {job.id} has ended and cannot be restarted")
-        placements = self.state.placements_of(job.uid) if job is not None and not job.closed else ()
-        running = [placement for placement in placements if group in ("", placement.group)]
-        info = await self._run_again(RetryTasks(request.id, request.token, group=group, tasks=tasks, by=caller.name))
-        leader.orders.restart(running, *(tasks or ((0, TASKS_PER_JOB_MAX),))[0])
-        return info
-
-    async def _run_again(self, command: RetryTasks) -> JobInfo:
+    async def run_again(self, command: RetryTasks) -> JobInfo:
+        """Apply the command, and return the job."""
         leader = self.leader
         try:
             await self._proposer.propose(command)
@@ -354,58 +326,9 @@ class Service(StateReader):
         if task is not None and job_uid in self.state.job_ids:
             self.leader.waits.record_wait(self.state, task, job_uid)
 
-    # ---- job masters
-
-    async def start_workers(self, request: api.StartWorkers, caller: Caller) -> None:
-        leader = self.leader
-        job = self.state.job_of(request.uid)
-        if job is None or not job.spec.framework:
-            raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
-        group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
-        await self._proposer.propose(_numbered(StartWorkers(request.uid, request.attempt, group), request))
-        leader.wake()
-
-    async def stop_workers(self, request: api.StopWorkers, caller: Caller) -> None:
-        leader = self.leader
-        command = StopWorkers(
-            request.uid, request.attempt, request.group, request.start, request.stop, request.forget
-        )
-        gone = await self._proposer.propose(_numbered(command, request))
-        leader.orders.revoke_tasks(request.uid, request.group)
-        if gone and request.forget:
-            leader.groups_dropped(request.uid, [request.group])
-
     def samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
         return self._leader.members.samples() if self._leader is not None else ()
-
-    async def put_checkpoint(self, request: api.PutCheckpoint, caller: Caller) -> None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        await checkpoints.put(holder, request.key, request.value, caller.timeout_s)
-
-    async def delete_checkpoint(self, request: api.DeleteCheckpoint, caller: Caller) -> None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        await checkpoints.put(holder, request.key, None, caller.timeout_s)
-
-    async def get_checkpoint(self, request: api.GetCheckpoint, caller: Caller) -> Checkpoint | None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        return await checkpoints.get(holder, request.key, caller.timeout_s)
-
-    async def list_checkpoints(self, request: api.ListCheckpoints, caller: Caller) -> Sequence[Checkpoint]:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        return await checkpoints.list(holder, request.prefix, request.after, request.limit, caller.timeout_s)
-
-    async def _checkpoints(self, holder: api.Holder) -> tuple[CheckpointService, Holder]:
-        """Return the checkpoint service and the holder as it is identified there. Raises NotFound."""
-        state = self.state
-        if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
-            _, job = await self.find(await self.read(), holder.job_id, holder.uid)
-            uid = job.uid
-        else:
-            _ = self.leader  # no barrier is needed, since the fence in the database rejects stale requests
-            uid = holder.uid
-        assert self.archive is not None, "a leader has an archive"
-        return self.archive.checkpoints, Holder(uid, holder.name, holder.attempt)
 
     # ---- open jobs
 
@@ -454,10 +377,3 @@ class Service(StateReader):
 def _without_items(spec: JobSpec) -> JobSpec:
     """Return the spec without its items, which may have megabytes."""
     return replace(spec, groups=tuple(replace(group, items=()) for group in spec.groups))
-
-
-def _numbered(
-    command: StartWorkers | StopWorkers, request: api.StartWorkers | api.StopWorkers
-) -> StartWorkers | StopWorkers | AskOnce:
-    """Wrap the command so that a repeated request is applied once. Older executors do not number their requests."""
-    return AskOnce(request.number, request.settled, command) if request.number else command

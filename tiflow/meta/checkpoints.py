@@ -33,6 +33,7 @@ VALUE_BYTES_MAX: Final = 4 << 20
 GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
 KEYS_MAX: Final = 10_000  #: maximum number of checkpoints per job
 PAGE_MAX: Final = 1_000
+COPIED: Final = "checkpoints copied"  #: holder of a fence that marks the end of `copy`; real names have no spaces
 
 
 class Holder(Struct, frozen=True):
@@ -92,11 +93,7 @@ class Checkpoints:
         replaced it), Unavailable (the database does not have the job yet, or another leader has taken over)."""
         row = {"uid": holder.uid, "holder": holder.name, "attempt": holder.attempt, "term": self._term}
         with self._engine.begin() as connection:
-            # begin with a write, because it locks on SQLite, too
-            job = connection.execute(JOBS.update().where(JOBS.c.uid == holder.uid).values(uid=holder.uid))
-            self._check_projection(connection, floor)
-            if job.rowcount != 1:
-                raise Unavailable(f"the metadata database does not have the job with uid {holder.uid} yet")
+            self._lock_job(connection, holder.uid, floor)
             connection.execute(self._raise_statement, row)
             query = sa.select(JOB_FENCES.c.attempt, JOB_FENCES.c.term).where(
                 JOB_FENCES.c.uid == holder.uid, JOB_FENCES.c.holder == holder.name
@@ -104,6 +101,27 @@ class Checkpoints:
             attempt, term = connection.execute(query).one()
         if (refused := self._refusal(holder, (attempt, term))) is not None:
             raise refused
+
+    def copy(self, from_uid: int, uid: int, floor: int = 0) -> None:
+        """Copy all checkpoints of a job to a new one, unless that was done before. Raises FailedPrecondition (the old
+        job was deleted), Unavailable (the database does not have the new job yet)."""
+        table, fences = JOB_CHECKPOINTS.c, JOB_FENCES.c
+        with self._engine.begin() as connection:
+            self._lock_job(connection, uid, floor)
+            if connection.scalar(sa.select(fences.uid).where(fences.uid == uid, fences.holder == COPIED)):
+                return
+            if connection.execute(JOBS.update().where(JOBS.c.uid == from_uid).values(uid=from_uid)).rowcount != 1:
+                raise FailedPrecondition("the job to continue from was deleted before its checkpoints were copied")
+            rows = sa.select(sa.literal(uid), table.key, table.value, table.attempt, table.updated_at_ms)
+            connection.execute(JOB_CHECKPOINTS.insert().from_select(list(table), rows.where(table.uid == from_uid)))
+            connection.execute(JOB_FENCES.insert().values(uid=uid, holder=COPIED, attempt=0, term=self._term))
+
+    def _lock_job(self, connection: sa.Connection, uid: int, floor: int) -> None:
+        # begin with a write, because it locks on SQLite, too
+        job = connection.execute(JOBS.update().where(JOBS.c.uid == uid).values(uid=uid))
+        self._check_projection(connection, floor)
+        if job.rowcount != 1:
+            raise Unavailable(f"the metadata database does not have the job with uid {uid} yet")
 
     def write(self, writes: Sequence[Write], floor: int = 0) -> list[Verdict]:
         """Write all in one transaction, in order, and durably. Return for each write why it was refused, or None."""

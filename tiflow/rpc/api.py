@@ -23,6 +23,7 @@ from tiflow.spec.views import (
     EventPage,
     ExecutorInfo,
     Explanation,
+    JobChange,
     JobInfo,
     JobPage,
     JobStory,
@@ -119,7 +120,22 @@ class RestartJob(Request[JobInfo], frozen=True):
 
     id: Text
     token: Text
-    member: Text = ""  #: `master`, the name of a worker or of a group of workers; "": all members
+    member: Text = ""  #: `master` or the name of a worker; "": all members
+
+
+class UpdateJob(Request[JobChange], frozen=True):
+    """Change the description of the framework job `spec.id`."""
+
+    spec: JobSpec
+
+
+class ContinueJob(Request[JobInfo], frozen=True):
+    """Submit a framework job that starts with the checkpoints of an ended one."""
+
+    spec: JobSpec
+    from_id: Text
+    token: Text
+    token_at_ms: AtMs
 
 
 class WatchJob(Request[JobUpdate], frozen=True):

@@ -157,16 +157,20 @@ class Kept(_message.Message):
     def __init__(self, job_uids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("placement", "index", "status", "samples")
+    __slots__ = ("placement", "index", "status", "samples", "status_age_ms", "stuck")
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    STATUS_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    STUCK_FIELD_NUMBER: _ClassVar[int]
     placement: int
     index: int
     status: bytes
     samples: _containers.RepeatedCompositeFieldContainer[Sample]
-    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., status: _Optional[bytes] = ..., samples: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ...) -> None: ...
+    status_age_ms: int
+    stuck: str
+    def __init__(self, placement: _Optional[int] = ..., index: _Optional[int] = ..., status: _Optional[bytes] = ..., samples: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., status_age_ms: _Optional[int] = ..., stuck: _Optional[str] = ...) -> None: ...
 
 class Sample(_message.Message):
     __slots__ = ("name", "value", "labels", "kind")
@@ -232,7 +236,7 @@ class Members(_message.Message):
     def __init__(self, job_uid: _Optional[int] = ..., whole: _Optional[bool] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., placement: _Optional[int] = ..., term: _Optional[int] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("name", "kind", "state", "attempt", "failures", "losses", "executor", "address", "error", "status", "result", "last_end")
+    __slots__ = ("name", "kind", "state", "attempt", "failures", "losses", "executor", "address", "error", "status", "result", "last_end", "digest")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +249,7 @@ class Member(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     LAST_END_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: str
     state: str
@@ -257,7 +262,8 @@ class Member(_message.Message):
     status: bytes
     result: bytes
     last_end: str
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ...) -> None: ...
+    digest: bytes
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces")

@@ -26,6 +26,7 @@ from tiflow.sched.commands import (
     SubmitJob,
     TriggerSchedule,
     UndrainExecutor,
+    UpdateJob,
 )
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import SCHEDULE_SPEC_BYTES_MAX
@@ -72,6 +73,13 @@ def _check_new(spec: JobSpec) -> int:
             reason = "must be read by the client before it submits the job; only schedules read items at each run"
             raise InvalidField("items", reason, group.items_from)
     return size
+
+
+def _update_job(state: State, command: UpdateJob) -> UpdateJob:
+    job = state.job_of(command.uid)
+    if job is None or not job.spec.framework:
+        return command  # `apply` rejects it
+    return replace(command, spec_bytes=check_job(replace(job.spec, groups=(command.master,))))
 
 
 def _restore_job(_state: State, command: RestoreJob) -> RestoreJob:
@@ -167,4 +175,5 @@ _CHECKS: dict[type, Callable[[State, Any], Any]] = {
     SubmitJob: _submit_job,
     TriggerSchedule: _trigger_schedule,
     UndrainExecutor: _check_fields,
+    UpdateJob: _update_job,
 }

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.sched.model import Executor, Group, Job, group_spec
 from tiflow.sched.room import UNLIMITED, Needs, Room, capacity_of
 from tiflow.sched.state import State
-from tiflow.spec.model import PlacementPolicy, Selector
+from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, Selector
 from tiflow.spec.selectors import Steps, matching, selects
 
 ZONES_MAX = 100  #: tasks are not spread over a label with more values, for example a host name
@@ -35,23 +35,75 @@ class Constraint(Struct, frozen=True):
     pack: bool  #: whether executors with the fewest free slots are preferred
 
 
-class Demand:
-    """The requirements of a group: its constraint, and how its tasks are spread over executors."""
+class Spread:
+    """The number of tasks that are spread together, by executor and by zone: those of a group, or the workers of one
+    kind in a job."""
 
-    def __init__(self, state: State, job: Job, group: Group, depth: int, *, long_running: bool = False) -> None:
+    def __init__(self, state: State, per_executor: dict[str, int]) -> None:
+        self._state = state
+        self.per_executor = per_executor  #: by uid
+        self._per_zone: dict[str, dict[str | None, int]] = {}
+
+    def per_zone(self, label: str) -> dict[str | None, int]:
+        """Return the number of tasks by value of a label."""
+        if label not in self._per_zone:
+            counts = self._per_zone[label] = {}
+            for uid, count in self.per_executor.items():
+                zone = self._state.executors[uid].labels.get(label)
+                counts[zone] = counts.get(zone, 0) + count
+        return self._per_zone[label]
+
+    def add(self, executor: Executor, count: int) -> None:
+        self.per_executor[executor.uid] = self.per_executor.get(executor.uid, 0) + count
+        for label, counts in self._per_zone.items():
+            zone = executor.labels.get(label)
+            counts[zone] = counts.get(zone, 0) + count
+
+
+def kind_of(spec: GroupSpec) -> str:
+    """Return the kind of a worker; "" for all other tasks."""
+    return spec.work.kind if type(spec.work) is Framework else ""
+
+
+def workers_by_kind(state: State, job: Job) -> dict[str, Spread]:
+    """Return where the workers of a job run. O(its placements) for a framework job, otherwise O(1)."""
+    found: dict[str, Spread] = {}
+    for row in state.placements_of(job.uid) if job.uid in state.framework else ():
+        if (kind := kind_of(group_spec(job, state.groups[job.uid, row.group]))) not in found:
+            found[kind] = Spread(state, {})
+        found[kind].add(state.executors[row.executor], row.left.bit_count())
+    return found
+
+
+class Demand:
+    """The requirements of a group: its constraint, and how its tasks are spread over executors. The demands of a job
+    share `workers`, the result of `workers_by_kind`."""
+
+    def __init__(
+        self,
+        state: State,
+        job: Job,
+        group: Group,
+        depth: int,
+        workers: dict[str, Spread],
+        *,
+        long_running: bool = False,
+    ) -> None:
         spec = group_spec(job, group)
         self.long_running = long_running  #: if set, tasks are never in a backlog, and have none behind them
         self.policy: PlacementPolicy = spec.placement
         self.constraint = Constraint(
             spec.selectors, tuple(spec.resources.items()), depth, spec.placement.strategy == "binpack"
         )
-        #: whether placement depends on `per_executor` and `per_zone`
-        self.tracks_tasks = bool(spec.placement.max_per_executor or spec.placement.spread_over)
-        #: number of tasks of the group by uid of the executor
-        self.per_executor = state.tasks_per_executor(group.uid, group.name) if self.tracks_tasks else {}
-        self.per_zone: dict[str | None, int] = {}  #: the same by value of the label `spread_over`
-        for uid, count in self.per_executor.items():
-            self._add_to_zone(state.executors[uid], count)
+        kind = kind_of(spec)
+        #: whether executors with the fewest tasks in `spread` are preferred, whatever their number of free slots
+        self.even = bool(kind) and not self.constraint.pack
+        #: whether placement depends on `spread`
+        self.tracks_tasks = bool(kind or spec.placement.max_per_executor or spec.placement.spread_over)
+        if kind:
+            self.spread = workers.setdefault(kind, Spread(state, {}))
+        else:
+            self.spread = Spread(state, state.tasks_per_executor(group.uid, group.name) if self.tracks_tasks else {})
         self.avoided: tuple[str, ...] = ()  #: uids of executors that get no tasks
         #: uids of executors with a suspect; None: the tasks of this demand are not suspects
         self.suspects: dict[str, None] | None = None
@@ -62,25 +114,19 @@ class Demand:
         demand.tracks_tasks, demand.avoided, demand.suspects = True, avoided, suspects
         return demand
 
-    def allowed_on(self, executor: Executor) -> int:
-        """Return how many more tasks of the group the rules for spreading allow on an executor."""
+    def allowed_on(self, executor: Executor, most: int = UNLIMITED) -> int:
+        """Return how many more tasks the rules for spreading allow on an executor, up to a total of `most`."""
         if executor.uid in self.avoided or (self.suspects is not None and executor.uid in self.suspects):
             return 0
-        more = (self.policy.max_per_executor or UNLIMITED) - self.per_executor.get(executor.uid, 0)
+        more = min(self.policy.max_per_executor or most, most) - self.spread.per_executor.get(executor.uid, 0)
         return more if self.suspects is None else min(more, 1)
 
     def record(self, executor: Executor, count: int) -> None:
         """Record that an executor gets `count` tasks of the group."""
         if self.tracks_tasks:
-            self.per_executor[executor.uid] = self.per_executor.get(executor.uid, 0) + count
-            self._add_to_zone(executor, count)
+            self.spread.add(executor, count)
         if self.suspects is not None:
             self.suspects[executor.uid] = None
-
-    def _add_to_zone(self, executor: Executor, count: int) -> None:
-        if key := self.policy.spread_over:
-            zone = executor.labels.get(key)
-            self.per_zone[zone] = self.per_zone.get(zone, 0) + count
 
 
 def rooms(state: State, targets: Mapping[str, int], ending: Mapping[str, int]) -> list[Room]:
@@ -284,6 +330,13 @@ class _RoomHeap:
 
     def allocate(self, demand: Demand, count: int, shares: dict[int, int]) -> int:
         """Allocate up to `count` tasks and add them to `shares`, by index of the room. Return their number."""
+        done = 0
+        for level in sorted({0, *demand.spread.per_executor.values()}) if demand.even else ():
+            done += self._allocate(demand, count - done, shares, level + 1)
+        return done + self._allocate(demand, count - done, shares, UNLIMITED)
+
+    def _allocate(self, demand: Demand, count: int, shares: dict[int, int], most: int) -> int:
+        """Like `allocate`, with a total of at most `most` tasks of the demand per executor."""
         if self._exhausted and any(_at_least(self._needs, less) for less in self._exhausted):
             self.heap.clear()
         heap, needs, pack = self.heap, self._constraint.needs, self._pack
@@ -300,7 +353,7 @@ class _RoomHeap:
             share = min(_slots_or_backlog(top, pack), share_max, left)
             if needs:
                 share = min(share, room.addable(needs))
-            if demand.tracks_tasks and (share := min(share, demand.allowed_on(room.executor))) <= 0:
+            if demand.tracks_tasks and (share := min(share, demand.allowed_on(room.executor, most))) <= 0:
                 aside.append(heappop(heap))
                 picks = min(picks, len(heap))
                 continue
@@ -357,7 +410,8 @@ _LAST = 1 << 30  #: sort key of rooms without free slots
 
 def _spread(demand: Demand, count: int, zones: "Mapping[str | None, _RoomHeap]", shares: dict[int, int]) -> None:
     """Distribute tasks evenly over zones, the values of a label. A full zone gets no more tasks."""
-    totals = {zone: demand.per_zone.get(zone, 0) for zone, rooms in zones.items() if rooms.heap}
+    per_zone = demand.spread.per_zone(demand.policy.spread_over)
+    totals = {zone: per_zone.get(zone, 0) for zone, rooms in zones.items() if rooms.heap}
     while count and totals:
         for zone, wanted in zip(list(totals), distribute_evenly(list(totals.values()), count), strict=True):
             got = zones[zone].allocate(demand, wanted, shares) if wanted else 0

@@ -5,7 +5,7 @@ says by which fields. These classes are a permanent on-disk format: to change th
 """
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, TypeAlias, cast
+from typing import Annotated, Any, ClassVar, Final, TypeAlias, cast
 
 from msgspec import Raw, msgpack
 
@@ -21,11 +21,11 @@ from tiflow.sched.model import (
     ItemsRead,
 )
 from tiflow.spec.model import CRON_CHARS_MAX, TIMEOUT_MS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Millis
-from tiflow.spec.record import Record, share_defaults
+from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
-FORMAT: Final = 1
+FORMAT: Final = 2
 RANGES_MAX = 1_000  #: ranges of tasks in one command
 
 Token: TypeAlias = Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -42,6 +42,20 @@ class SubmitJob(Record, frozen=True, tag=1):
     token_at_ms: Millis
     by: str = ""  #: name of the caller, at most BY_CHARS_MAX characters; the same below
     spec_bytes: int = 0  #: size of the spec, as measured by the leader (`admission`); the same below
+    from_uid: Annotated[int, Since(2)] = 0  #: see `Job.from_uid`
+
+
+class UpdateJob(Record, frozen=True, tag=34):
+    """Replace the spec of the job master of a framework job, whose running attempt is outdated from then on. The
+    leader has checked that it differs only in fields that may change (`spec.update`). Idempotent by `master`."""
+
+    since: ClassVar[int] = 2
+
+    uid: int
+    master: GroupSpec
+    changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for the history
+    by: str = ""
+    spec_bytes: int = 0
 
 
 class CancelJob(Record, frozen=True, tag=2):
@@ -419,6 +433,7 @@ AnyCommand: TypeAlias = (
     | AskOnce
     | BlockTasks
     | RetryTasks
+    | UpdateJob
 )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TypeAlias
 
-from tiflow.sched.candidates import Candidates, Demand, Depth, hold_slots, no_backlog_for_members
+from tiflow.sched.candidates import Candidates, Demand, Depth, hold_slots, no_backlog_for_members, workers_by_kind
 from tiflow.sched.candidates import rooms as usable_rooms
 from tiflow.sched.dependencies import why_not
 from tiflow.sched.lost_tasks import LostTasks
@@ -43,9 +43,11 @@ def explain(
     depth = no_backlog_for_members(state, depth)
     if any(depth(uid, group.name) for group in groups):
         hold_slots(state, rooms.values(), depth)
+    workers = workers_by_kind(state, job) if job and groups else {}
     for group in groups:
         assert job is not None
-        filters = _filters(state, group, Demand(state, job, group, depth(uid, group.name)), now_ms, targets, rooms)
+        demand = Demand(state, job, group, depth(uid, group.name), workers)
+        filters = _filters(state, group, demand, now_ms, targets, rooms)
         yield _explain(state, job, group, now_ms, alive, filters)
 
 

@@ -8,10 +8,10 @@ started them, so they continue under a new one.
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from tiflow.sched.commands import AskOnce, StartWorkers, StopWorkers
+from tiflow.sched.commands import AskOnce, StartWorkers, StopWorkers, UpdateJob
 from tiflow.sched.draft import Draft
-from tiflow.sched.jobs import close_job
-from tiflow.sched.model import Job, job_state
+from tiflow.sched.jobs import check_specs, close_job
+from tiflow.sched.model import Job, Retry, job_state
 from tiflow.sched.pools import drop_groups, insert_group, revoke
 from tiflow.sched.state import State
 from tiflow.spec.model import MASTER_GROUP
@@ -25,7 +25,12 @@ def start_workers(draft: Draft, command: StartWorkers) -> Job:
         raise FailedPrecondition(f"job {job.id} takes no more workers: it is {job_state(job, state.groups_of(job))}")
     known = state.groups.get((job.uid, spec.name))
     if known is None:
-        return insert_group(draft, job, spec, command.spec_bytes)
+        job = insert_group(draft, job, spec, command.spec_bytes)
+        if job.removed_attempt and spec.count:
+            key = (job.uid, spec.name)
+            draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=job.removed_attempt)
+            draft.retries[(*key, 0)] = Retry(0, job.removed_attempt + 1, state.now_ms, stop=spec.count)
+        return job
     # masters fill the gaps of a retry policy from their settings, which may have changed since
     if known.spec is None or replace(known.spec, retry=spec.retry) != spec:
         raise AlreadyExists(
@@ -44,7 +49,8 @@ def stop_workers(draft: Draft, command: StopWorkers) -> bool:
     if command.forget:
         dropped = drop_groups(draft, job, (command.group,))
         if dropped is not job:
-            draft.jobs[job.id] = dropped
+            attempt = max(job.removed_attempt, draft.state.groups[key].attempts)
+            draft.jobs[job.id] = replace(dropped, removed_attempt=attempt)
     return key not in draft.state.groups or key in draft.dropped
 
 
@@ -60,6 +66,22 @@ def ask_once(draft: Draft, command: AskOnce) -> Job | bool | None:
         settled = max(settled, command.settled)
         draft.jobs[job.id] = replace(changed, asked_attempt=inner.attempt, settled=settled)
     return answer
+
+
+def update_job(draft: Draft, command: UpdateJob) -> Job:
+    """Replace the spec of a job master. If it waits after a failure, it starts now. Return the job."""
+    state, job = draft.state, _framework_job(draft.state, command.uid)
+    if job.spec.groups == (command.master,):
+        return job
+    if job.done:
+        raise FailedPrecondition(f"job {job.id} has finished; `tiflow job submit FILE --from {job.id}` continues it")
+    check_specs(state, f"job {job.id}", command.spec_bytes - job.spec_bytes)
+    if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
+        due_at_ms = min(retry.due_at_ms, state.now_ms)
+        draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)
+    spec = replace(job.spec, groups=(command.master,))
+    draft.jobs[job.id] = replace(job, spec=spec, spec_bytes=command.spec_bytes, outdated_below=state.next_placement)
+    return draft.jobs[job.id]
 
 
 def end_with_master(draft: Draft, job: Job) -> Job:
@@ -82,14 +104,19 @@ def _error(draft: Draft, job: Job) -> str:
     return next((row.error for row in rows), "")
 
 
-def _check_attempt(state: State, uid: int, attempt: int) -> Job:
-    """Return the job if this attempt of its job master is running. Otherwise raise FailedPrecondition, or NotFound if
-    there is no such job."""
+def _framework_job(state: State, uid: int) -> Job:
     job = state.job_of(uid)
     if job is None:
         raise NotFound(f"job with uid {uid} not found")
     if not job.spec.framework:
         raise FailedPrecondition(f"job {job.id} has no job master")
+    return job
+
+
+def _check_attempt(state: State, uid: int, attempt: int) -> Job:
+    """Return the job if this attempt of its job master is running. Otherwise raise FailedPrecondition, or NotFound if
+    there is no such job."""
+    job = _framework_job(state, uid)
     running = [row.attempt for row in state.placements_of(uid) if row.group == MASTER_GROUP]
     if running == [attempt]:
         return job

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from tiflow.sched.commands import AnyCommand, FireSchedule, TriggerSchedule
+from tiflow.sched.commands import AnyCommand, FireSchedule, TriggerSchedule, UpdateJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.model import Job, JobEvent, JobEvents, job_state, progress
 
@@ -15,7 +15,7 @@ def add_events(draft: Draft, command: AnyCommand) -> None:
         old = state.job_of(job.uid)
         events = [
             JobEvent(state.revision, state.wall_ms, kind, message[: state.limits.event_chars_max], by)
-            for kind, message in _changes(draft, old, job)
+            for kind, message in _changes(draft, command, old, job)
         ]
         if events:
             draft.events[job.uid] = _append(state.events.get(job.uid), job.uid, events, state.limits.events_max)
@@ -34,7 +34,9 @@ def _append(before: JobEvents | None, uid: int, events: list[JobEvent], most: in
     return JobEvents(uid, whole[omitted:], (before.omitted if before else 0) + omitted)
 
 
-def _changes(draft: Draft, old: Job | None, job: Job) -> Iterator[tuple[str, str]]:
+def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> Iterator[tuple[str, str]]:
+    if type(command) is UpdateJob:
+        yield "updated", ", ".join(command.changed)
     if old is None:
         kind = "restored" if draft.state.restored_from else "submitted"
         yield kind, f"{sum(group.count for group in draft.groups_of(job))} tasks"

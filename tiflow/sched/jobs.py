@@ -25,7 +25,10 @@ from tiflow.spec.model import JobSpec, Millis
 
 def submit_job(draft: Draft, command: SubmitJob) -> Job | Pruned:
     """Submit a job. Return it, or the one that was submitted before with the same token."""
-    return start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
+    job = start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
+    if command.from_uid and job.id in draft.jobs:
+        job = draft.jobs[job.id] = replace(draft.jobs[job.id], from_uid=command.from_uid)
+    return job
 
 
 def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job | Pruned:

@@ -49,12 +49,13 @@ from tiflow.sched.commands import (
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
+    UpdateJob,
     decode_entry,
 )
 from tiflow.sched.digest import next_digest
 from tiflow.sched.draft import Draft
 from tiflow.sched.executors import drain_executor, expire_executor, register_executor, undrain_executor
-from tiflow.sched.framework import ask_once, start_workers, stop_workers
+from tiflow.sched.framework import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.history import add_events
 from tiflow.sched.jobs import (
     cancel_job,
@@ -229,4 +230,5 @@ HANDLERS: dict[type, Handler] = {
     StopWorkers: stop_workers,
     AskOnce: ask_once,
     RetryTasks: retry_tasks,
+    UpdateJob: update_job,
 }

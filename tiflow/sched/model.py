@@ -13,12 +13,12 @@ Bit sets are ints: bit i is the i-th task of the record's range.
 
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import TypeAlias
+from typing import Annotated, TypeAlias
 
 from msgspec import field
 
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -132,6 +132,13 @@ class Job(Record, frozen=True):
     retry_token: str = ""  #: token of the newest RetryTasks
     failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
+    #: uid of the job with whose checkpoints this one starts; 0: none
+    from_uid: Annotated[int, Since(2)] = 0
+    #: placements of the job master with a lower id were made before the newest UpdateJob
+    outdated_below: Annotated[int, Since(2)] = 0
+    #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
+    #: repeat: they fence messages, checkpoints and writes to other systems
+    removed_attempt: Annotated[int, Since(2)] = 0
 
     @property
     def takes_groups(self) -> bool:
@@ -417,7 +424,8 @@ class JobEvent(Record, frozen=True, gc=False):
 
     revision: int
     at_ms: Millis  #: wall clock of the leader
-    #: submitted, started, paused, resumed, canceling, failing, failures, rerun, restored, retried, restarted, ended
+    #: submitted, started, paused, resumed, canceling, failing, failures, rerun, restored, retried, restarted,
+    #: updated, ended
     kind: str
     message: str = ""
     by: str = ""  #: name of the caller whose command caused the event; "": tiflow itself

@@ -24,7 +24,16 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.sched.candidates import Candidates, Constraint, Demand, Depth, hold_slots, no_backlog_for_members, rooms
+from tiflow.sched.candidates import (
+    Candidates,
+    Constraint,
+    Demand,
+    Depth,
+    hold_slots,
+    no_backlog_for_members,
+    rooms,
+    workers_by_kind,
+)
 from tiflow.sched.commands import Place
 from tiflow.sched.lost_tasks import LostTasks
 from tiflow.sched.model import Executor, Group, Job, Retry, group_spec
@@ -90,7 +99,7 @@ def first_places(state: State, job: Job, groups: Iterable[Group], targets: Mappi
     places: list[Place] = []
     candidates = Candidates(rooms(state, targets, NOTHING_ENDS), STEPS_MAX)
     for group in groups:
-        demand = Demand(state, job, group, 0, long_running=True)
+        demand = Demand(state, job, group, 0, {}, long_running=True)
         if group.held or not group.count or not candidates.fits(demand):
             continue
         runs = _Runs(iter([(0, group.count, 1)]))
@@ -345,9 +354,10 @@ class _JobTasks:
         self.job = job
         self._state = state
         self._groups: list[_GroupTasks] = []
+        workers = workers_by_kind(state, job)
         for group in sorted((state.groups[job.uid, name] for name in state.waiting[job.uid]), key=_position):
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
-            demand = Demand(state, job, group, 0, long_running=not group_depth)
+            demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
                 self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size))
             self._groups.append(

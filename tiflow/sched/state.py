@@ -251,7 +251,7 @@ class State:
         if old is None:
             self._add_spec(job)
         else:
-            self.spec_bytes += job.added_bytes - old.added_bytes
+            self.spec_bytes += job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes
         self.finished.pop(job.uid, None)
         if job.ended_at_ms:
             self.finished[job.uid] = None

@@ -24,6 +24,7 @@ class WorkerTask(Struct, frozen=True):
     executor: str = ""  #: uid of its executor; "": none
     error: str = ""  #: error of the last attempt of a failed member
     result: bytes = b""  #: its return value in msgpack, if it is small enough for the log
+    digest: bytes = b""  #: see `Framework.config`; empty: the job master has stopped the worker
 
 
 def members(state: State, job: Job) -> Iterator[WorkerTask]:
@@ -39,8 +40,11 @@ def _of_group(state: State, group: Group, running: "list[Placement] | tuple[()]"
     work = state.spec_of(group).work
     kind = work.kind if isinstance(work, Framework) else ""
 
+    stopped = group.revoked or any(placement.revoked for placement in running)
+    digest = work.config if isinstance(work, Framework) and kind and not stopped else b""
+
     def task(index: int, status: TaskState, attempt: int = 0, **more: object) -> WorkerTask:
-        return WorkerTask(group.name, index, group.count, kind, status, attempt, **more)  # type: ignore[arg-type]
+        return WorkerTask(group.name, index, group.count, kind, status, attempt, digest=digest, **more)  # type: ignore[arg-type]
 
     found: dict[int, WorkerTask] = {}
     for placement in running:

@@ -100,7 +100,9 @@ class Framework(Record, frozen=True, tag="framework", tag_field="work"):
 
     type: Annotated[Id, Length(1, TYPE_CHARS_MAX)]
     kind: OptionalId = ""  #: kind of worker, chosen by the job master; "" for the job master itself
-    config: bytes = b""  #: configuration of the job master, in msgpack; those of workers are the items of their group
+    #: configuration of the job master, in msgpack. That of a worker is its item, and this is the digest of its
+    #: declaration, by which the job master recognizes it
+    config: bytes = b""
     path: tuple[str, ...] = ()  #: put in front of sys.path
 
 
@@ -180,7 +182,7 @@ class PlacementPolicy(Record, frozen=True):
     #: label, for example "zone", over whose values the tasks are distributed evenly. Executors without the label
     #: count as one more value
     spread_over: OptionalId = ""
-    #: tasks of the group that may run on the same executor at the same time; 0 means unlimited
+    #: tasks of the group, or workers of one kind, that may run on an executor at the same time; 0 means unlimited
     max_per_executor: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
 
 

@@ -31,12 +31,24 @@ class GroupProgress(Struct, frozen=True):
 class MemberInfo(Struct, frozen=True):
     """The state of the job master or of a worker of a long-running job."""
 
-    name: str  #: "master" or the name of the worker's group; "group/index" if the group has several workers
-    state: str  #: waiting, placed, running, succeeded, failed, canceled or skipped
+    name: str  #: "master" or the name of the worker
+    state: str  #: waiting, placed, running, stuck, succeeded, failed or canceled
     attempt: int  #: number of the current or next attempt; 0 if the member has ended
     executor: str = ""  #: name of the executor that runs the member; "" if none does
     status: dict[str, Any] = {}  #: status that the member reported last
-    error: str = ""  #: error of the latest failure; "" if there was none
+    error: str = ""  #: why the member is stuck, or the error of its latest failure; "" if there was none
+    status_age_s: float | None = None  #: seconds since the member reported its status; None if it has not
+
+
+class JobChange(Struct, frozen=True):
+    """The outcome of `Client.update`."""
+
+    id: str  #: job id
+    state: str  #: state of the job
+    changed: tuple[str, ...] = ()  #: keys of the job file that have changed, for example "config.workers"
+    #: whether the job master has yet to check the new [config], because it is not running or `path` has changed. It
+    #: does so when it starts, and the job fails if it refuses
+    unchecked: bool = False
 
 
 def decode_status(report: bytes) -> dict[str, Any]:

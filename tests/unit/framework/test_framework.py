@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from msgspec import json
 
 from tiflow import testing
-from tiflow.errors import NotFound, OutcomeUnknown, Unavailable
-from tiflow.framework import Final, JobMaster, Request, Worker, WorkerView, runtime
+from tiflow.errors import NotFound, Unavailable
+from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 from tiflow.framework.mailbox import QUEUE_MESSAGES_MAX
 from tiflow.spec.model import RetryPolicy
 
@@ -47,8 +47,7 @@ class Count(JobMaster):
         self.received: dict[str, set[int]] = {}
 
     async def run(self) -> int:
-        configs = [{"to": self.config["to"]}] * self.config.get("parts", 2)
-        await self.start_workers("part", configs, retry=RetryPolicy(1_000))
+        await self.set_workers({f"part-{n}": {"to": self.config["to"]} for n in range(self.config.get("parts", 2))})
         await self.workers_ended()
         return sum(worker.result for worker in self.workers.values())
 
@@ -78,12 +77,12 @@ def test_the_job_master_returns_the_sum_of_the_results_of_its_workers():
         async with testing.Job(Count, {"to": 10, "parts": 3}) as job:
             assert await job.result() == 30
             assert {name: worker.state for name, worker in job.workers.items()} == {
-                f"part/{n}": "succeeded" for n in range(3)
+                f"part-{n}": "succeeded" for n in range(3)
             }
             assert asyncio.get_running_loop().time() < 15
 
     testing.run(scenario())
-    assert sorted(Count.happened) == sorted((what, f"part/{n}") for what in ("started", "finished") for n in range(3))
+    assert sorted(Count.happened) == sorted((what, f"part-{n}") for what in ("started", "finished") for n in range(3))
 
 
 def test_a_new_job_master_finds_its_workers_with_their_status_and_restarts_none():
@@ -96,7 +95,7 @@ def test_a_new_job_master_finds_its_workers_with_their_status_and_restarts_none(
 
     async def scenario() -> None:
         async with testing.Job(Watching, {"to": 20}) as job:
-            await job.until(lambda: len(job.workers) == 2 and job.worker("part/1").status.get("done", 0) >= 5)
+            await job.until(lambda: len(job.workers) == 2 and job.worker("part-1").status.get("done", 0) >= 5)
             job.kill()
             assert await job.result() == 40
             assert job.attempt == 2
@@ -110,16 +109,16 @@ def test_a_new_job_master_finds_its_workers_with_their_status_and_restarts_none(
 def test_workers_resume_from_their_checkpoints_and_the_job_master_is_notified():
     async def scenario() -> None:
         async with testing.Job(Count, {"to": 10}) as job:
-            await job.until(lambda: job.checkpoints.get("part/0", 0) >= 4)
-            job.kill("part/0")
-            job.lose(job.worker("part/1").executor)
+            await job.until(lambda: job.checkpoints.get("part-0", 0) >= 4)
+            job.kill("part-0")
+            job.lose(job.worker("part-1").executor)
             assert await job.result() == 20
-            assert (job.worker("part/0").failures, job.worker("part/1").losses) == (1, 1)
+            assert (job.worker("part-0").failures, job.worker("part-1").losses) == (1, 1)
 
     testing.run(scenario())
-    assert ("failed", "part/0: killed by SIGKILL") in Count.happened
-    assert ("lost", "part/1") in Count.happened
-    assert Count.happened.count(("started", "part/0")) == 2
+    assert ("failed", "part-0: killed by SIGKILL") in Count.happened
+    assert ("lost", "part-1") in Count.happened
+    assert Count.happened.count(("started", "part-0")) == 2
 
 
 @settings(max_examples=40, deadline=None)
@@ -132,7 +131,7 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
             self.received = {name: set(numbers) for name, numbers in (await self.load("received", {})).items()}
 
         async def run(self) -> dict[str, list[int]]:
-            await self.start_workers("part", [{"to": 8}] * 2, retry=RetryPolicy(1_000))
+            await self.set_workers({"part-0": {"to": 8}, "part-1": {"to": 8}})
             await self.workers_ended()
             return {name: sorted(numbers) for name, numbers in self.received.items()}
 
@@ -151,7 +150,7 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
                 if job.state != "Running" or not job.workers:
                     break
                 what = data.draw(st.sampled_from(["worker", "executor", "drain", "pause", "master"]))
-                victim = job.worker(data.draw(st.sampled_from(["part/0", "part/1"])))
+                victim = job.worker(data.draw(st.sampled_from(["part-0", "part-1"])))
                 match what:
                     case "worker" if victim.state == "running":
                         job.kill(victim.name)
@@ -166,7 +165,7 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
                             job.resume()
                     case "master" if job.attempt == 1:
                         job.kill()
-            assert await job.result() == {f"part/{n}": list(range(1, 9)) for n in range(2)}
+            assert await job.result() == {f"part-{n}": list(range(1, 9)) for n in range(2)}
 
     testing.run(scenario())
 
@@ -191,7 +190,7 @@ class Talk(JobMaster):
     worker = Echo
 
     async def run(self) -> list[Any]:
-        await self.start_worker("echo", {})
+        await self.set_workers({"echo": {}})
         for number in range(self.config["messages"]):
             await self.send("echo", number)
             self.report({"sent": number + 1})
@@ -221,59 +220,6 @@ def test_send_waits_while_the_queue_is_full():
     testing.run(scenario())
 
 
-def test_workers_are_not_forgotten_before_their_start_is_confirmed(monkeypatch: pytest.MonkeyPatch):
-    """The retried request would start them again. Their end is reported before the answer arrives."""
-    requests: list[tuple[str, tuple[int, int]]] = []
-    start, stop = testing._Process.start_workers, testing._Process.stop_workers
-
-    async def slow_start(self: Any, group: Any, once: tuple[int, int]) -> None:
-        requests.append((f"start {group.name}", once))
-        await start(self, group, once)
-        if len(requests) < 2:
-            raise OutcomeUnknown("the answer was lost")
-
-    async def logged_stop(self: Any, group: str, *args: Any, **options: Any) -> None:
-        requests.append((f"forget {group}", args[-1]))
-        await stop(self, group, *args, **options)
-
-    monkeypatch.setattr(testing._Process, "start_workers", slow_start)
-    monkeypatch.setattr(testing._Process, "stop_workers", logged_stop)
-    monkeypatch.setattr(runtime, "BACKOFF_S_MIN", 5.0)
-
-    class Short(Worker):
-        async def run(self) -> None: ...
-
-    class Forgets(JobMaster):
-        worker = Short
-
-        async def on_start(self) -> None:
-            self.forgotten = asyncio.Event()
-
-        async def run(self) -> list[str]:
-            await self.start_worker("w", {})
-            await self.forgotten.wait()
-            await asyncio.gather(self.start_worker("a", {}), self.start_worker("b", {}))
-            return sorted(self.workers)
-
-        async def on_finished(self, worker: WorkerView) -> None:
-            if worker.name == "w":
-                await self.forget_workers("w")
-                self.forgotten.set()
-
-    async def scenario() -> None:
-        async with testing.Job(Forgets, {}) as job:
-            assert await job.result() == ["a", "b"]
-
-    testing.run(scenario())
-    assert requests == [
-        ("start w", (1, 1)),
-        ("start w", (1, 1)),
-        ("forget w", (2, 2)),
-        ("start a", (3, 3)),
-        ("start b", (4, 3)),
-    ]
-
-
 def test_queued_messages_are_delivered_as_soon_as_the_worker_runs(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(testing, "START_S", 7.0)
 
@@ -292,7 +238,7 @@ def test_queued_messages_are_delivered_as_soon_as_the_worker_runs(monkeypatch: p
         worker = Receiver
 
         async def run(self) -> Any:
-            await self.start_worker("w", {})
+            await self.set_workers({"w": {}})
             await self.send("w", "go")
             await self.workers_ended()
             return self.workers["w"].result
@@ -312,7 +258,7 @@ def test_messages_to_a_worker_that_has_ended_are_dropped():
         worker = Short
 
         async def run(self) -> str:
-            await self.start_worker("short", {})
+            await self.set_workers({"short": {}})
             await self.workers_ended()
             for _ in range(2 * QUEUE_MESSAGES_MAX):
                 await self.send("short", "late")
@@ -344,7 +290,7 @@ class OneWorker(JobMaster):
     worker = Stopping
 
     async def run(self) -> None:
-        await self.start_worker("w", self.config)
+        await self.set_workers({"w": self.config})
         await self.workers_ended()
 
 
@@ -367,39 +313,14 @@ def test_canceled_members_are_killed_after_their_grace_period(takes: float, stop
 def test_a_paused_job_resumes_with_new_attempts():
     async def scenario() -> None:
         async with testing.Job(Count, {"to": 10}) as job:
-            await job.until(lambda: job.checkpoints.get("part/0", 0) >= 3)
+            await job.until(lambda: job.checkpoints.get("part-0", 0) >= 3)
             job.pause()
             await job.until(lambda: job.state == "Paused")
             await asyncio.sleep(1_000)
-            assert job.checkpoints["part/0"] <= 5
+            assert job.checkpoints["part-0"] <= 5
             job.resume()
             assert await job.result() == 20
-            assert (job.attempt, job.worker("part/0").failures) == (2, 0)
-
-    testing.run(scenario())
-
-
-def test_a_worker_can_be_stopped_and_forgotten_and_its_name_used_again():
-    class Master(JobMaster):
-        worker = Stopping
-
-        async def run(self) -> list[str]:
-            await self.start_worker("w", {})
-            await asyncio.sleep(10)
-            with pytest.raises(ValueError, match="is running"):
-                await self.forget_workers("w")
-            await self.stop_worker("w")
-            await self.workers_ended()
-            first = self.workers["w"].state
-            await self.forget_workers("w")
-            assert "w" not in self.workers
-            again = await self.start_worker("w", {"takes": 1})
-            await asyncio.sleep(10)
-            return [first, again.state]
-
-    async def scenario() -> None:
-        async with testing.Job(Master) as job:
-            assert await job.result() == ["canceled", "running"]
+            assert (job.attempt, job.worker("part-0").failures) == (2, 0)
 
     testing.run(scenario())
 
@@ -413,7 +334,7 @@ def test_a_job_master_can_fail_the_job_when_a_worker_has_failed_for_good():
         worker = Broken
 
         async def run(self) -> None:
-            await self.start_worker("w", {}, retry=RetryPolicy(3, 10))
+            await self.set_workers({"w": WorkerSpec(retry=RetryPolicy(3, 10))})
             await self.workers_ended()
 
         async def on_failed(self, worker: WorkerView) -> None:
@@ -432,10 +353,6 @@ def test_a_job_master_can_fail_the_job_when_a_worker_has_failed_for_good():
 
 BAD_RUNS = [
     (lambda self: self.send("missing", 1), "worker 'missing' not found"),
-    (lambda self: self.start_worker("w", {"x": object()}), "configs of workers 'w' cannot be encoded"),
-    (lambda self: self.start_worker("w", {}, kind="other"), "kind = 'other': must be one of the kinds"),
-    (lambda self: self.start_workers("w", []), "configs of workers 'w': must not be empty"),
-    (lambda self: self.stop_worker("missing"), "worker 'missing' not found"),
     (lambda self: self.save("k", object()), "checkpoint 'k' cannot be encoded"),
 ]
 
@@ -501,7 +418,7 @@ def test_a_worker_cannot_return_a_large_result():
         worker = Much
 
         async def run(self) -> str:
-            await self.start_worker("w", {})
+            await self.set_workers({"w": {}})
             await self.workers_ended()
             return self.workers["w"].error
 
@@ -547,12 +464,12 @@ def test_requests_reach_their_handlers_and_errors_become_responses():
 def test_metrics_disappear_when_the_attempt_ends():
     async def scenario() -> None:
         async with testing.Job(Count, {"to": 5}) as job:
-            await job.until(lambda: job.checkpoints.get("part/0", 0) >= 2)
+            await job.until(lambda: job.checkpoints.get("part-0", 0) >= 2)
             await asyncio.sleep(0.5)
-            (sample,) = job.samples("part/0")
-            assert (sample.name, sample.labels, sample.kind) == ("done", {"part": "part/0"}, "gauge")
+            (sample,) = job.samples("part-0")
+            assert (sample.name, sample.labels, sample.kind) == ("done", {"part": "part-0"}, "gauge")
             await job.ended()
-            assert job.samples("part/0") == ()
+            assert job.samples("part-0") == ()
 
     testing.run(scenario())
 

@@ -151,7 +151,7 @@ def large(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return source
 
 
-@pytest.mark.parametrize("victims", [["writer/0"], ["writer/1", "writer/0"], [""], ["", "writer/1", ""]])
+@pytest.mark.parametrize("victims", [["writer-0"], ["writer-1", "writer-0"], [""], ["", "writer-1", ""]])
 def test_the_copy_is_complete_after_members_were_killed(large: Path, tmp_path: Path, victims: list[str]):
     async def scenario() -> dict[str, Any]:
         config = {"source": str(large), "target": str(tmp_path / "target")}
@@ -210,7 +210,7 @@ def test_a_reader_sends_the_source_to_writers_on_other_executors(large: Path, tm
             await job.until(lambda: job.status.get("bytes", 0) >= 30_000)
             job.kill("reader")
             await job.until(lambda: job.status.get("bytes", 0) >= 90_000)
-            job.kill("writer/0")
+            job.kill("writer-0")
             return await job.result()  # type: ignore[no-any-return]
 
     result = testing.run(scenario())

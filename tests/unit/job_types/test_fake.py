@@ -59,7 +59,7 @@ def source(monkeypatch: pytest.MonkeyPatch) -> FakeSource:
 
 
 def is_exact(job: testing.Job, source: FakeSource, workers: int) -> bool:
-    statuses = {f"key-{number}": job.worker(f"worker/{number}").status for number in range(workers)}
+    statuses = {f"key-{number}": job.worker(f"worker-{number}").status for number in range(workers)}
     truth = {key: wanted for key, wanted in source.store.counts().items() if key in statuses}
     if behind(statuses, truth):
         return False
@@ -73,7 +73,7 @@ def test_workers_tick_to_their_target_and_the_job_returns_the_sums():
         async with testing.Job(Fake, {"worker-count": 3, "target-tick": 20}) as job:
             assert await job.result() == {"workers": 3, "ended": 3, "tick": 60, "count": 0}
             assert job.status == {"workers": 3, "ended": 3, "tick": 60, "count": 0, "attempt": 1}
-            assert job.worker("worker/2").result == {"tick": 20, "revision": 0, "count": 0}
+            assert job.worker("worker-2").result == {"tick": 20, "revision": 0, "count": 0}
             assert 20 < asyncio.get_running_loop().time() < 25
 
     testing.run(scenario())
@@ -82,10 +82,10 @@ def test_workers_tick_to_their_target_and_the_job_returns_the_sums():
 def test_a_worker_counts_the_changes_of_its_key_and_reports_the_last_value(source: FakeSource):
     async def scenario() -> None:
         async with testing.Job(Fake, {"worker-count": 2, "source-url": URL}) as job:
-            await job.until(lambda: job.worker("worker/1").state == "running" if len(job.workers) == 2 else False)
+            await job.until(lambda: job.worker("worker-1").state == "running" if len(job.workers) == 2 else False)
             source.change(2, times=10)
             await job.until(lambda: is_exact(job, source, 2), within_s=30)
-            status = job.worker("worker/1").status
+            status = job.worker("worker-1").status
             assert (status["key"], status["count"], status["attempt"], status["error"]) == ("key-1", 10, 1, "")
             assert status["value"] == source.store.counts()["key-1"]["value"]
             await job.until(lambda: job.status.get("count") == 20)
@@ -103,7 +103,7 @@ def test_a_worker_ends_when_it_has_counted_enough_changes(source: FakeSource):
             source.change(2, times=6)
             await asyncio.sleep(60)
             assert job.state == "Running"
-            assert job.worker("worker/0").status["tick"] == 3, "ticks stop at the target"
+            assert job.worker("worker-0").status["tick"] == 3, "ticks stop at the target"
             source.change(2)
             assert await job.result() == {"workers": 2, "ended": 2, "tick": 6, "count": 14}
 
@@ -136,7 +136,7 @@ def test_workers_resume_from_their_checkpoints_after_injected_errors(
         async with testing.Job(Fake, config) as job:
             source.change(2, times=5)
             assert await job.result() == {"workers": 2, "ended": 2, "tick": 200, "count": 10}
-            worker = job.worker("worker/0")
+            worker = job.worker("worker-0")
             assert worker.status["attempt"] >= 4
             assert "InjectedError: after 3s" in worker.error
             assert job.attempt == 1
@@ -151,11 +151,11 @@ def test_an_unavailable_source_is_reported_and_retried(source: FakeSource):
             await job.until(lambda: bool(job.workers) and is_exact(job, source, 1))
             source.unavailable = True
             source.change(1, times=4)
-            await job.until(lambda: job.worker("worker/0").status["error"] == f"source {URL}: connection refused")
+            await job.until(lambda: job.worker("worker-0").status["error"] == f"source {URL}: connection refused")
             await asyncio.sleep(600)
             source.unavailable = False
-            await job.until(lambda: is_exact(job, source, 1) and not job.worker("worker/0").status["error"], 5)
-            assert job.worker("worker/0").attempt == 1
+            await job.until(lambda: is_exact(job, source, 1) and not job.worker("worker-0").status["error"], 5)
+            assert job.worker("worker-0").attempt == 1
 
     testing.run(scenario())
 
@@ -180,7 +180,7 @@ def test_a_lost_checkpoint_fails_the_job(source: FakeSource):
             source.change(1, times=5)
             await job.until(lambda: bool(job.workers) and is_exact(job, source, 1))
             job.checkpoints.clear()
-            job.kill("worker/0")
+            job.kill("worker-0")
             assert await job.ended() == "Failed"
             assert "are forgotten" in job.error
 
@@ -202,7 +202,7 @@ def test_the_job_fails_even_if_the_job_master_missed_the_failure_of_a_worker(
     async def scenario() -> None:
         async with testing.Job(Fake, {"worker-count": 2, "target-tick": 5}) as job:
             assert await job.ended() == "Failed"
-            assert job.error == "its job master failed: worker worker/0 is failed: bang"
+            assert job.error == "its job master failed: worker-0 is failed: bang"
 
     testing.run(scenario())
 

@@ -237,14 +237,14 @@ async def test_an_executor_that_reads_slowly_gets_no_new_tasks():
     stage = await Stage().begin(1)
     await stage.until(lambda: stage.received)
     stage.tasks.pop().cancel()  # stop reading
-    assert list(stage.leader.placing._targets()) == ["u1"]
+    assert list(stage.leader.placing.targets()) == ["u1"]
 
     stage.session.send(
         pb.LeaderMessage(assignments=pb.Assignments(assignments=[pb.Assignment(items=bytes(UNSENT_BYTES_MAX))]))
     )
 
-    assert list(stage.leader.placing._targets()) == []
+    assert list(stage.leader.placing.targets()) == []
     assert not stage.session.closed
     stage.tasks.append(asyncio.create_task(stage.listen(stage.session)))
-    await stage.until(lambda: list(stage.leader.placing._targets()) == ["u1"])
+    await stage.until(lambda: list(stage.leader.placing.targets()) == ["u1"])
     await stage.end()

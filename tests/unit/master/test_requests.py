@@ -7,6 +7,7 @@ from msgspec import msgpack
 
 from tiflow.errors import InvalidArgument
 from tiflow.master.cluster import ClusterService
+from tiflow.master.framework import FrameworkService
 from tiflow.master.requests import method_name
 from tiflow.master.service import Service
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, decode_request
@@ -35,6 +36,8 @@ WRITES = {
     "RetryJob",
     "SetProject",
     "StartWorkers",
+    "ContinueJob",
+    "UpdateJob",
     "StopWorkers",
     "SubmitJob",
     "TriggerSchedule",
@@ -49,7 +52,9 @@ def test_exactly_these_methods_write():
 @pytest.mark.parametrize("kind", METHODS.values(), ids=METHODS)
 def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
     handler = next(
-        getattr(desk, method_name(kind)) for desk in (Service, ClusterService) if hasattr(desk, method_name(kind))
+        getattr(desk, method_name(kind))
+        for desk in (Service, FrameworkService, ClusterService)
+        if hasattr(desk, method_name(kind))
     )
     (promised,) = get_args(kind.__orig_bases__[0])
     hints = get_type_hints(handler)

@@ -57,6 +57,7 @@ from tiflow.sched.commands import (
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
+    UpdateJob,
 )
 from tiflow.sched.duties import due, recalled
 from tiflow.sched.jobs import new_groups
@@ -476,6 +477,12 @@ class Rules(Base):
         command = self.once(data, stop)
         gone = self.apply(command)
         assert self.apply(command) is gone
+
+    @rule(data=st.data(), config=st.sampled_from([b"", b"\x80"]), retry=policies)
+    @precondition(lambda self: self.framework_jobs)
+    def update(self, data: st.DataObject, config: bytes, retry: RetryPolicy) -> None:
+        master = GroupSpec("master", Framework("copy", config=config), retry=of_member(retry))
+        self.apply(UpdateJob(pick(data, self.framework_jobs).uid, master))
 
     def once(self, data: st.DataObject, command: StartWorkers | StopWorkers) -> AskOnce | StartWorkers | StopWorkers:
         """Return the command, in some cases in an `AskOnce` as newer job masters send it."""

@@ -77,6 +77,7 @@ class ModelJob:
     added: list[str] = field(default_factory=list)
     numbers: int = 0  #: number of groups that were added
     dropped: int = 0
+    removed_attempt: int = 0  #: highest attempt of a worker that was dropped
     dropped_failed: int = 0
     done: bool = False  #: its job master has succeeded
     retried_by: str = ""  #: token of the last retry
@@ -108,6 +109,9 @@ class ModelJob:
         if name not in self.added or any(task.state in (WAITING, PLACED, RUNNING) for task in tasks):
             return
         self.dropped += len(tasks)
+        self.cursors.pop(name, None)
+        if self.framework:
+            self.removed_attempt = max(self.removed_attempt, self.attempts.pop(name, 0))
         self.dropped_failed += sum(task.state is TaskState.FAILED for task in tasks)
         self.tasks.pop(name, None)
         self.added.remove(name)

@@ -40,6 +40,7 @@ from tiflow.sched.commands import (
     TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
+    UpdateJob,
 )
 from tiflow.sched.machine import Reply
 from tiflow.sched.model import APART_MS, SUSPECT_LOSSES, Executor, Job, Placement, Story, TaskState, TaskStep
@@ -105,7 +106,9 @@ class ReferenceModel:
             case AskOnce():
                 self._ask_once(now_ms, command, reply)
             case StartWorkers():
-                self._start_workers(command, reply)
+                self._start_workers(command, now_ms, reply)
+            case UpdateJob():
+                self._update(command, now_ms, reply)
             case StopWorkers():
                 self._stop_workers(command, reply)
             case SubmitJob() if isinstance(reply.error, ResourceExhausted):
@@ -334,7 +337,7 @@ class ReferenceModel:
         if set(job.tasks) != before:
             job.settled[inner.attempt] = max(settled, command.settled)
 
-    def _start_workers(self, command: StartWorkers, reply: Reply) -> None:
+    def _start_workers(self, command: StartWorkers, now_ms: int, reply: Reply) -> None:
         if not self.is_master_running(command.uid, command.attempt) or self.jobs[command.uid].closed:
             assert isinstance(reply.error, FailedPrecondition | NotFound)
             return
@@ -348,6 +351,18 @@ class ReferenceModel:
         else:
             assert reply.error is None
             self._insert(job, group)
+            if job.removed_attempt:
+                job.attempts[group.name], job.cursors[group.name] = job.removed_attempt, group.count
+                for task in job.tasks[group.name]:
+                    task.attempt, task.due_ms = job.removed_attempt + 1, (now_ms, now_ms)
+
+    def _update(self, command: UpdateJob, now_ms: int, reply: Reply) -> None:
+        job = self.jobs[command.uid]
+        changes = job.specs["master"] != command.master
+        assert (reply.error is not None) is (changes and job.done)
+        if changes and not job.done:
+            job.specs["master"], job.policies["master"] = command.master, command.master.retry
+            job.start_waiting("master", None, now_ms)
 
     def _stop_workers(self, command: StopWorkers, reply: Reply) -> None:
         if not self.is_master_running(command.uid, command.attempt):

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from msgspec import Struct, convert, to_builtins
 
-from tiflow.framework import Final, JobMaster, Request, Worker, WorkerView
+from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 from tiflow.job_types.cvs.config import CvsConfig, local_path
 from tiflow.job_types.cvs.copying import Done
 from tiflow.job_types.cvs.ends import open_source
@@ -21,7 +21,6 @@ READY_MAX = 16  #: shards that wait for a writer
 SAVE_S = 1.0  #: time between two checkpoints
 ERRORS_MAX = 100  #: errors that are kept; all are counted
 ERRORS_SHOWN = 10  #: errors in the status of the job
-WRITERS = "writer"
 FILES, DIRECTORIES, ENDED = "files", "directories", "ended"
 
 
@@ -64,6 +63,7 @@ class Cvs(JobMaster):
     """Copies a directory tree. The result and the status are a summary of the progress."""
 
     kinds: ClassVar[dict[str, type[Worker]]] = {"reader": Reader, "writer": Writer}
+    updatable = ("worker-count", "source-selectors", "target-selectors", "existing", "verify", "on-error")
 
     @classmethod
     def check(cls, config: dict[str, Any]) -> None:
@@ -89,14 +89,11 @@ class Cvs(JobMaster):
 
     async def run(self) -> dict[str, Any]:
         settings = self.settings
-        if settings.source_selectors:
-            config, selectors = {"source": settings.source}, settings.source_selectors
-            await self.start_worker(READER, config, kind="reader", selectors=selectors)
-        configs, selectors = [self.config] * settings.worker_count, settings.target_selectors
-        for writer in await self.start_workers(
-            WRITERS, configs, kind="writer", selectors=selectors, retry=RetryPolicy(backoff_s=0.2)
-        ):
-            self.assigned.setdefault(writer.name, {})
+        writer = WorkerSpec(self.config, "writer", settings.target_selectors, retry=RetryPolicy(backoff_s=0.2))
+        writers = {f"writer-{number}": writer for number in range(settings.worker_count)}
+        reader = WorkerSpec({"source": settings.source}, "reader", settings.source_selectors)
+        await self.set_workers(writers | ({READER: reader} if settings.source_selectors else {}))
+        self.assigned = {name: {} for name in writers}
         saving = asyncio.create_task(self._save_periodically())
         try:
             for phase, next_phase in ((FILES, DIRECTORIES), (DIRECTORIES, ENDED)):

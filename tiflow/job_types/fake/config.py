@@ -6,13 +6,13 @@ import msgspec
 from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.framework.port import WORKERS_MAX
 from tiflow.job_types.fake.protocol import KEY
 from tiflow.toml import check_keys, type_error
 from tiflow.values import parse_address, parse_duration_ms, show
 
 HOUR_MS = 3_600_000
 COUNT_MAX = 1 << 53
-WORKERS_MAX = 1_000
 
 
 class FakeConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

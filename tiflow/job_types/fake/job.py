@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct, convert, structs, to_builtins
 
-from tiflow.framework import Final, JobMaster, Worker, WorkerView
+from tiflow.framework import Final, JobMaster, Worker, WorkerSpec, WorkerView
 from tiflow.job_types.fake import watch
 from tiflow.job_types.fake.config import FakeConfig
 from tiflow.spec.model import RetryPolicy
@@ -132,22 +132,23 @@ class Fake(JobMaster):
 
     async def run(self) -> dict[str, int]:
         settings = FakeConfig.of(self.config)
-        configs = [{**self.config, "number": number} for number in range(settings.worker_count)]
+        config = {key: value for key, value in self.config.items() if key != "worker-count"}
         # injected errors must never make a worker fail for good
         reset_s = settings.checkpoint_s if settings.inject_error_s else None
         retry = RetryPolicy(attempts=0, backoff_s=RETRY_S, backoff_reset_s=reset_s)
-        await self.start_workers("worker", configs, retry=retry)
+        numbers = range(settings.worker_count)
+        await self.set_workers({f"worker-{n}": WorkerSpec(config | {"number": n}, retry=retry) for n in numbers})
         await _run_with_helpers([self._report_periodically()], self.workers_ended())
         for worker in self.workers.values():  # `on_failed` may have been called in an earlier attempt
             if worker.state != "succeeded":
-                raise Final(f"worker {worker.name} is {worker.state}: {worker.error}")
+                raise Final(f"{worker.name} is {worker.state}: {worker.error}")
         sums = self._sums()
         self.report(sums | {"attempt": self.attempt})
         return sums
 
     async def on_failed(self, worker: WorkerView) -> None:
         if worker.state == "failed":
-            raise Final(f"worker {worker.name} failed: {worker.error}")
+            raise Final(f"{worker.name} failed: {worker.error}")
 
     async def _report_periodically(self) -> None:
         reported: dict[str, int] = {}

@@ -1,0 +1,98 @@
+"""Partitioned jobs do all their work, and write it to their target once, whatever happens to their workers."""
+
+import asyncio
+from collections.abc import Callable
+from datetime import date
+from random import Random
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tiflow import RetryPolicy, testing
+from tiflow.framework import Done, Partitioned, ranges
+
+
+@given(start=st.integers(-50, 50), stop=st.integers(-50, 50), count=st.integers(1, 20))
+def test_ranges_contain_each_number_once(start: int, stop: int, count: int):
+    parts = [range(*ends) for ends in ranges(start, stop, count)]
+    assert [number for part in parts for number in part] == list(range(start, stop))
+    assert max(map(len, parts)) - min(map(len, parts)) <= 1
+
+
+@settings(max_examples=40, deadline=None)
+@given(steps=st.lists(st.tuples(st.floats(0, 1), st.sampled_from([1, 3, 9, "restart", "", "worker-0"])), max_size=6))
+def test_the_result_is_exact_and_only_crashes_repeat_a_step(steps: list[Any]):
+    visited = []
+
+    class Collects(Partitioned):
+        def partitions(self) -> Any:
+            return ranges(0, 60, 4)
+
+        def step(self, partition: Any, cursor: Any) -> Any:
+            cursor = cursor or []
+            cursor.append(partition[0] + len(cursor))  # changes the cursor in place
+            visited.append(cursor[-1])
+            self.count("steps")
+            return Done(cursor) if cursor[-1] + 1 == partition[1] else cursor
+
+    async def scenario() -> None:
+        async with testing.Job(Collects, latency_s=0.1, faults=0.1, rng=Random(len(steps))) as job:
+            for pause_s, what in steps:
+                await asyncio.sleep(2 * pause_s)
+                if isinstance(what, int):
+                    await job.update({"workers": what})
+                elif what == "restart":
+                    job.restart()
+                elif what in ("", *job.workers):
+                    job.kill(what)
+            assert await job.result() == [list(range(*ends)) for ends in ranges(0, 60, 4)]
+            assert len(visited) <= 60 + sum(what == "worker-0" for _, what in steps)
+
+    testing.run(scenario())
+
+
+def test_an_idle_partition_is_polled_and_does_not_delay_the_others():
+    steps = []
+
+    class Polls(Partitioned):
+        poll_s = 10
+
+        def partitions(self) -> Any:
+            return ["idle", "busy"]
+
+        def step(self, partition: Any, cursor: Any) -> Any:
+            steps.append(partition)
+            return 0 if partition == "idle" else Done() if cursor == 50 else (cursor or 1) + 1
+
+    async def scenario() -> None:
+        async with testing.Job(Polls, {"workers": 1}) as job:
+            await asyncio.sleep(25)
+            assert (steps.count("idle"), steps.count("busy"), job.worker("worker-0").status["done"]) == (4, 50, "1/2")
+
+    testing.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("config", "partitions", "step", "text"),
+    [
+        ({"workers": 0}, [1], Done, "workers = 0: must be a whole number between 1 and 999"),
+        ({}, None, Done, "partitions returned None"),
+        ({}, range(10**9), Done, "more than 5000"),
+        ({}, [range(3)], Done, "partitions returned range(0, 3), which cannot be saved"),
+        ({}, [1], lambda job: None, "step returned None"),
+        ({}, [1], lambda job: {"day": date(2026, 1, 1)}, "which cannot be saved"),
+        ({}, [1], lambda job: next(iter(())), "StopIteration"),
+        ({}, [1], lambda job: job.target, "only if target_url"),
+    ],
+)
+def test_mistakes_fail_the_job_with_the_reason(config: Any, partitions: Any, step: Callable[..., Any], text: str):
+    wrong = type("Wrong", (Partitioned,), {"partitions": lambda job: partitions, "step": lambda job, *_: step(job)})
+
+    async def scenario() -> None:
+        async with testing.Job(wrong, config, retry=RetryPolicy(attempts=1)) as job:
+            assert await job.ended() == "Failed"
+            assert text in job.error
+
+    testing.run(scenario())

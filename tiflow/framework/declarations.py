@@ -1,0 +1,89 @@
+"""Converts the workers that a job master declares into task groups of the scheduler."""
+
+from collections.abc import Collection, Mapping
+from hashlib import sha256
+from typing import Any
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.framework.member import WorkerSpec
+from tiflow.framework.port import MASTER_GROUP, WORKERS_MAX, About
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, RetryPolicy, advertised
+from tiflow.spec.parse import parse_resources, parse_selector
+from tiflow.spec.record import share_defaults
+from tiflow.spec.validate import check_group, check_size
+
+DIGEST_BYTES = 16
+GRACE_S_MAX = 3_600
+_TYPES: dict[str, tuple[Any, str]] = {
+    "config": (Mapping, "a dict"),
+    "kind": (str, "a string"),
+    "selectors": (list | tuple, 'a list, for example ["zone=eu"]'),
+    "resources": (Mapping, 'a dict, for example {"gpu": 1}'),
+    "placement": (PlacementPolicy, "a tiflow.PlacementPolicy"),
+    "retry": (RetryPolicy | None, "a tiflow.RetryPolicy"),
+    "grace_s": (int | float, "a number of seconds"),
+}
+
+
+def groups_for(master: About, kinds: Collection[str], workers: Any) -> dict[str, GroupSpec]:
+    """Return a checked group for each worker, by name. `workers`: see `JobMaster.set_workers`. Raises ValueError."""
+    if not isinstance(workers, Mapping):
+        raise ValueError(f'workers = {workers!r:.80}: must be a dict of configs by name, for example {{"a": {{}}}}')
+    if len(workers) > WORKERS_MAX:
+        raise ValueError(f"a job can have at most {WORKERS_MAX} workers, got {len(workers)}")
+    groups = {}
+    for name, worker in workers.items():
+        try:
+            spec = worker if isinstance(worker, WorkerSpec) else WorkerSpec(worker)
+            _check(name, spec, kinds)
+            groups[name] = _group(master, name, spec)
+        except (ValueError, InvalidArgument) as error:
+            raise ValueError(f"worker {name!r:.140}: {error}") from None
+    return groups
+
+
+def _check(name: object, spec: WorkerSpec, kinds: Collection[str]) -> None:
+    if not isinstance(name, str) or name == MASTER_GROUP:
+        raise ValueError(f'its name must be a string other than "{MASTER_GROUP}"')
+    for field, (wanted, words) in _TYPES.items():
+        if not isinstance(value := getattr(spec, field), wanted):
+            raise ValueError(f"{field} = {value!r:.80}: must be {words}")
+    if spec.kind not in kinds:
+        known = ", ".join(sorted(kinds)) or "it has none; set `worker` in the class of the job master"
+        raise ValueError(f"kind = {spec.kind!r}: must be one of the kinds of the job type: {known}")
+    if not 0 <= spec.grace_s <= GRACE_S_MAX:
+        raise ValueError(f"grace_s = {spec.grace_s}: must be between 0 and {GRACE_S_MAX}")
+
+
+def _group(master: About, name: str, spec: WorkerSpec) -> GroupSpec:
+    try:
+        config = msgpack.encode(dict(spec.config))
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise ValueError(f"config cannot be encoded: {error}") from None
+    work = Framework(master.type, spec.kind, b"", master.path)
+    group = GroupSpec(
+        name=name,
+        work=work,
+        items=items_encode([Raw(config)]),
+        selectors=(*(parse_selector(str(text), "selectors") for text in spec.selectors), advertised(master.type)),
+        grace_ms=round(spec.grace_s * 1_000),
+        retry=(spec.retry or master.retry).with_defaults(master.retry),
+        resources=parse_resources(dict(spec.resources), "resources"),
+        placement=spec.placement,
+    )
+    check_group(group)
+    check_size(group)
+    share_defaults(group)  # so that the new fields of a later release do not change the digest
+    return replace(group, work=replace(work, config=_digest((replace(group, items=()), dict(spec.config)))))
+
+
+def _digest(value: Any) -> bytes:
+    try:
+        data = msgpack.encode(value, order="sorted")  # the order of a set differs in each process
+    except TypeError:  # keys that cannot be sorted
+        data = msgpack.encode(value)
+    return sha256(data).digest()[:DIGEST_BYTES]

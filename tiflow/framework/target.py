@@ -1,0 +1,94 @@
+"""Cursors of partitions in the database to which their steps write, in the same transaction as the data.
+
+A transaction locks the row of its partition before it reads the cursor. So the steps of a partition form one
+sequence, even if an old attempt still runs somewhere, or if the answer to a commit was lost.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+
+from tiflow.framework.member import Final
+
+CURSORS = sa.Table(
+    "tiflow_cursors",
+    sa.MetaData(),
+    sa.Column("run_id", sa.String(32), primary_key=True),
+    sa.Column("partition_index", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("position", sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"), nullable=False),
+)
+SQLITE_LOCK_S = 600  #: how long a step waits for those of other workers; SQLite has one lock for all writers
+
+
+class Target:
+    """The target database of a worker. Its methods block. Raises Final if the URL is invalid."""
+
+    def __init__(self, url: str, run_id: str) -> None:
+        try:
+            options = {"timeout": SQLITE_LOCK_S} if sa.make_url(url).get_backend_name() == "sqlite" else {}
+            self._engine = sa.create_engine(url, pool_pre_ping=True, connect_args=options)
+        except (sa.exc.ArgumentError, ValueError, ImportError) as error:
+            reason = f" ({error})" if isinstance(error, ImportError) else ""  # others may show the password
+            raise Final(
+                f"target_url must return a URL such as mysql+pymysql://USER:PASSWORD@HOST/DB{reason}"
+            ) from None
+        self.connection: sa.Connection | None = None  #: the transaction of the current step
+        self._run_id = run_id
+        self._has_row: set[int] = set()
+        sa.event.listen(self._engine, "commit", self._refuse_commit)
+
+    def advance(self, index: int, first: bytes, step: Callable[[bytes], bytes]) -> bytes:
+        """Replace the position of a partition by `step(position)` in a transaction, and return the new position."""
+        if index not in self._has_row:
+            self._add_row(index, first)
+        own = (CURSORS.c.run_id == self._run_id, CURSORS.c.partition_index == index)
+        with self._engine.connect() as connection, connection.begin() as transaction:
+            connection.execute(CURSORS.update().where(*own).values(position=CURSORS.c.position))  # locks
+            before = connection.execute(sa.select(CURSORS.c.position).where(*own).with_for_update()).scalar_one()
+            savepoint = connection.begin_nested()
+            self.connection = connection
+            try:
+                after = step(before)
+            except BaseException:
+                connection.invalidate()  # rolls back, and keeps the error of the step if the savepoint is gone
+                raise
+            finally:
+                self.connection = None
+            if not transaction.is_active:
+                raise Final(_ENDED)
+            try:
+                savepoint.commit()
+            except (
+                sa.exc.OperationalError
+            ) as error:  # unless the connection is lost, the server ended the transaction
+                if error.connection_invalidated:
+                    raise
+                raise Final(_ENDED) from error
+            if after != before:
+                connection.execute(CURSORS.update().where(*own).values(position=after))
+        return after
+
+    def close(self) -> None:
+        self._engine.dispose()
+
+    def _add_row(self, index: int, first: bytes) -> None:
+        if not self._has_row:
+            try:
+                CURSORS.create(self._engine, checkfirst=True)
+            except sa.exc.DatabaseError:  # another worker may have been faster
+                CURSORS.create(self._engine, checkfirst=True)
+        with suppress(sa.exc.IntegrityError), self._engine.begin() as connection:
+            connection.execute(CURSORS.insert().values(run_id=self._run_id, partition_index=index, position=first))
+        self._has_row.add(index)
+
+    def _refuse_commit(self, connection: sa.Connection) -> None:
+        if connection is self.connection:
+            raise Final(_ENDED)
+
+
+_ENDED = (
+    "the transaction of self.target ended within a step; a step must not commit, roll back, catch a deadlock or, on "
+    "MySQL, create or alter tables (do that in partitions)"
+)

@@ -1,0 +1,47 @@
+"""Decides whether a job master accepts a config that differs from the one with which its job began."""
+
+from typing import Any
+
+from msgspec import msgpack
+
+from tiflow.errors import InvalidArgument
+from tiflow.framework.member import Final, JobMaster
+from tiflow.framework.port import Response
+from tiflow.spec.failures import cut, describe
+from tiflow.spec.update import differing_keys
+
+CONFIG_KEY = "tiflow/config"  #: checkpoint with the config to which the other checkpoints belong
+
+
+def answer_update(master: type[JobMaster], old: bytes, new: bytes) -> Response:
+    """Answer `port.CHECK_UPDATE`. Both configs are msgpack."""
+    try:
+        master._check_config(msgpack.decode(new))
+        _check_updatable(master, msgpack.decode(old), msgpack.decode(new))
+    except Exception as error:  # noqa: BLE001  the user's check
+        reason = str(error) if isinstance(error, ValueError | InvalidArgument | Final) else describe(error)
+        return Response(400, body=cut(reason.removeprefix("config: ")).encode())
+    return Response()
+
+
+async def check_against_checkpoints(master: JobMaster, config: bytes) -> None:
+    """Raise Final if the checkpoints were saved under a config that must not become this one (msgpack). That happens
+    after `--from`, and after an update while the job master was not running."""
+    if master.updatable is None:
+        return
+    old = await master.load(CONFIG_KEY)
+    if old is not None:
+        _check_updatable(type(master), msgpack.decode(old), msgpack.decode(config))
+    if old != config:
+        await master.save(CONFIG_KEY, config)
+
+
+def _check_updatable(master: type[JobMaster], old: dict[str, Any], new: dict[str, Any]) -> None:
+    if (allowed := master._updatable_keys()) is None:
+        return
+    # no values in the message: they may contain passwords
+    if fixed := [key for key in differing_keys(old, new) if key not in allowed]:
+        raise Final(
+            f"{', '.join(fixed)}: cannot change once the job has started (`updatable` in its job type: "
+            f"{', '.join(allowed) or 'nothing'}); use the old value, or start from the beginning in a new job"
+        )
