@@ -258,6 +258,10 @@ class Job:
             if answer.status != 200:
                 raise InvalidArgument(f"config: {answer.body.decode()}")
         master.config = data
+        for task in list(self._tasks.values()) if self.state in ("Paused", "Failed", "Canceled") else ():
+            if task.kind and task.state != "succeeded":
+                task.state = "canceled"
+                self._remove(task)
         self._stop_task(master, UPDATED)
 
     def restart(self) -> None:
@@ -454,10 +458,13 @@ class Job:
             self._end_task(task, "canceled")
         self._stop_task(task, CANCELED)
         if remove and task.state in _ENDED_STATES:
-            del self._tasks[name]
-            self._removed_attempt = max(self._removed_attempt, task.attempt)
+            self._remove(task)
             self._receiver(MASTER).handler.on_rows((), (name,))
         self._update_job()
+
+    def _remove(self, task: "_Task") -> None:
+        del self._tasks[task.name]
+        self._removed_attempt = max(self._removed_attempt, task.attempt)
 
     def _receiver(self, name: str) -> "_Receiver":
         task = self._tasks.get(name)

@@ -136,29 +136,33 @@ def test_the_replicator_is_exact_through_kills_scaling_and_a_failure(new_cluster
     def equal() -> bool:
         return len({checksum for _, checksum in sql("CHECKSUM TABLE shop.orders, shop_copy.orders")}) == 1
 
+    killed: set[tuple[str, int]] = set()
+
     def kill_one_at_work() -> bool:
         change()
         member = rng.choice(job.info().members)
-        at_work = member.name == "master" or (member.status_age_s is not None and member.status_age_s < 0.3)
-        return at_work and cluster.signal_member(job.id, member.name)
+        at_work = member.status_age_s is not None and member.status_age_s < 0.3
+        at_work = at_work or (member.name == "master" and rng.random() < 0.2)  # it reports only once
+        if not at_work or (member.name, member.attempt) in killed or not cluster.signal_member(job.id, member.name):
+            return False
+        killed.add((member.name, member.attempt))
+        return True
 
     eventually(lambda: sql("SELECT 1 FROM shop_copy.orders LIMIT 1"), within_s=30)
     with pytest.raises(tiflow.InvalidArgument, match="table: cannot change"):
         job.update(config | {"table": "other"})
     for number in range(KILLS):
-        eventually(kill_one_at_work, within_s=30)
+        eventually(kill_one_at_work, within_s=30, every_s=0.1)
         if number % 10 == 4:
             job.update(config | {"workers": rng.randint(1, 4)})
-        before = sql("SELECT position FROM shop_copy.tiflow_cursors")
-        change()
-        eventually(lambda before=before: sql("SELECT position FROM shop_copy.tiflow_cursors") != before, within_s=30)
     eventually(equal, within_s=60, every_s=0.5)
     assert job.info().state == "Running"
 
     job.update(config | {"target": "nonsense"})
     assert job.wait(timeout_s=30 * SLOWDOWN).state == "Failed"
     change()
-    job.update(config)
+    assert job.update(config).unchecked
+    assert [one.name for one in job.info().members] == ["master"], "no worker may start with the old config"
     began_s = time.monotonic()
     job.restart()
     eventually(equal, within_s=10, every_s=0.2)

@@ -369,7 +369,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("framework.py", "if command.group == MASTER_GROUP:", "if False:"),
     ("framework.py", "command.start, command.stop, force=True)", "command.start, command.stop, force=False)"),
     ("framework.py", "    if command.forget:\n", "    if True:\n"),
-    ("framework.py", "draft.jobs[job.id] = replace(dropped, removed_attempt=attempt)", "pass"),
+    ("framework.py", "draft.jobs[job.id] = dropped", "pass"),
     ("framework.py", "due_at_ms=due_at_ms, failures=0", "failures=0"),
     ("framework.py", "or key in draft.dropped", ""),
     ("framework.py", "    if master.succeeded:\n", "    if False:\n"),

@@ -23,8 +23,6 @@ NEXT = (
 )
 #: edits so that handlers set a field of the state that this release does not have
 STATE = (
-    ("sched/model.py", r"^from typing import TypeAlias", "from typing import Annotated, TypeAlias"),
-    ("sched/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
         "sched/model.py",
         r"^    spec_bytes: int = 0\b",

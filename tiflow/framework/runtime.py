@@ -211,11 +211,11 @@ class Runtime:
     def _log_exception(self, task: "asyncio.Task[Any]", event: str) -> None:
         """Log the exception of a task, if there is one. The attempt is ending anyway."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._log.error(event, error=describe(error), trace=traceback_of(error))
+            self._log.error(event, error=describe(error), exception=traceback_of(error))
 
     def _failed(self, error: BaseException, *, final: bool = False) -> Outcome:
         trace, error = traceback_of(error), cause_of(error)
-        self._log.error("attempt_failed", error=describe(error), trace=trace)
+        self._log.error("attempt_failed", error=describe(error), exception=trace)
         if isinstance(error, Final):
             return Outcome(error=cut(str(error) or "Final"), final=True)
         return Outcome(error=cut(describe(error)), final=final)

@@ -103,7 +103,10 @@ class FrameworkService:
         unchecked = any(key.startswith("config.") for key in changed) and (
             "path" in changed or not await self._is_accepted(job, master_of(spec).config)
         )
+        workers = set(state.group_names.get(job.uid, ()))
         await self._proposer.propose(UpdateJob(job.uid, spec.groups[0], changed[:CHANGED_KEYS_MAX], caller.name))
+        for name in workers.difference(state.group_names.get(job.uid, ())):
+            leader.members.forget(job.uid, name)
         leader.wake()
         return JobChange(job.id, status, changed, unchecked)
 

@@ -47,11 +47,17 @@ def stop_workers(draft: Draft, command: StopWorkers) -> bool:
         raise InvalidArgument(f"group: {MASTER_GROUP} is the job master, which ends when it returns; name workers")
     revoke(draft, key, command.start, command.stop, force=True)
     if command.forget:
-        dropped = drop_groups(draft, job, (command.group,))
+        dropped = _remove_ended(draft, job, command.group)
         if dropped is not job:
-            attempt = max(job.removed_attempt, draft.state.groups[key].attempts)
-            draft.jobs[job.id] = replace(dropped, removed_attempt=attempt)
+            draft.jobs[job.id] = dropped
     return key not in draft.state.groups or key in draft.dropped
+
+
+def _remove_ended(draft: Draft, job: Job, name: str) -> Job:
+    """Remove a group of workers if it has ended. Return the job, which is not drafted."""
+    if (dropped := drop_groups(draft, job, (name,))) is job:
+        return job
+    return replace(dropped, removed_attempt=max(job.removed_attempt, draft.state.groups[job.uid, name].attempts))
 
 
 def ask_once(draft: Draft, command: AskOnce) -> Job | bool | None:
@@ -69,7 +75,11 @@ def ask_once(draft: Draft, command: AskOnce) -> Job | bool | None:
 
 
 def update_job(draft: Draft, command: UpdateJob) -> Job:
-    """Replace the spec of a job master. If it waits after a failure, it starts now. Return the job."""
+    """Replace the spec of a job master. If it waits after a failure, it starts now. Return the job.
+
+    If the job stands still, its unfinished workers are removed, and the job master declares them again. Otherwise
+    they would start with their old configs when the job continues.
+    """
     state, job = draft.state, _framework_job(draft.state, command.uid)
     if job.spec.groups == (command.master,):
         return job
@@ -79,6 +89,11 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
     if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
         due_at_ms = min(retry.due_at_ms, state.now_ms)
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)
+    master, *workers = state.groups_of(job)
+    for group in workers if (job.paused or job.closed) and not master.running else ():
+        if not (group.running or group.succeeded):
+            revoke(draft, (job.uid, group.name), 0, group.count, force=False)
+            job = _remove_ended(draft, job, group.name)
     spec = replace(job.spec, groups=(command.master,))
     draft.jobs[job.id] = replace(job, spec=spec, spec_bytes=command.spec_bytes, outdated_below=state.next_placement)
     return draft.jobs[job.id]

@@ -363,6 +363,13 @@ class ReferenceModel:
         if changes and not job.done:
             job.specs["master"], job.policies["master"] = command.master, command.master.retry
             job.start_waiting("master", None, now_ms)
+            stands_still = (job.paused or job.closed) and not job.tasks["master"][0].placement
+            for name in list(job.added) if stands_still else ():
+                if not any(task.placement or task.state is TaskState.SUCCEEDED for task in job.tasks[name]):
+                    for task in job.tasks[name]:
+                        if task.state is WAITING:
+                            task.move(TaskState.CANCELED)
+                    job.drop(name)
 
     def _stop_workers(self, command: StopWorkers, reply: Reply) -> None:
         if not self.is_master_running(command.uid, command.attempt):
