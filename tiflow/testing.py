@@ -70,7 +70,7 @@ def run(scenario: Coroutine[Any, Any, T]) -> T:
 class Job:
     """A job on simulated executors. It starts with `async with`, and is killed at the end of the block.
 
-    Executors have unlimited slots. Selectors, resources and placement policies are ignored.
+    Selectors, resources and placement policies are ignored.
 
     Attributes:
         state: Running, Pausing, Paused, Canceling, Finished, Failed or Canceled.
@@ -107,6 +107,7 @@ class Job:
         self.error = ""
         self.log: list[str] = []
         self.executors = list(executors)
+        self._slots = 1_000
         self.checkpoints = _Checkpoints()
         self._master = master
         self._latency_s = latency_s
@@ -136,6 +137,16 @@ class Job:
         await asyncio.gather(*self._background, return_exceptions=True)
 
     # ---- state
+
+    @property
+    def slots(self) -> int:
+        """Number of members that can run at the same time. The test may set it; running members are not stopped."""
+        return self._slots
+
+    @slots.setter
+    def slots(self, count: int) -> None:
+        self._slots = count
+        self._place_all()
 
     def worker(self, name: str) -> WorkerView:
         """Return the current state of a worker. Raises KeyError if it does not exist."""
@@ -286,6 +297,8 @@ class Job:
         if task.state != "waiting" or self._paused or self._closed or not self.executors or task.in_backoff:
             return
         load = {name: sum(other.executor == name for other in self._tasks.values()) for name in self.executors}
+        if sum(load.values()) >= self._slots:
+            return
         task.state, task.executor = "placed", min(self.executors, key=lambda name: (load[name], name))
         self._log_event(f"{task.shown} placed on {task.executor}, attempt {task.attempt}")
         self._start_background(self._run_attempt(task, task.attempt))
@@ -388,6 +401,7 @@ class Job:
         self._update_job()
 
     def _update_job(self) -> None:
+        self._place_all()
         runs = any(task.state in ("placed", "running") for task in self._tasks.values())
         if self._final_state and not runs:
             self.state = self._final_state

@@ -4,6 +4,8 @@ from tiflow.framework import Done, Partitioned, ranges
 
 
 class Primes(Partitioned):
+    step_timeout_s = 20  # a worker whose step takes longer is stuck, and is replaced
+
     def partitions(self):
         return ranges(0, self.config["below"], 16)
 

@@ -206,7 +206,7 @@ def test_a_canceled_job_continues_from_its_checkpoints(shared: Cluster):
         assert job.handle.wait(timeout_s=30).state == "Canceled"
         job.change()
         refused = shared.cli("job", "resume", job.handle.id)
-        assert (refused.returncode, f"`tiflow job retry {job.handle.id}`" in refused.stderr) == (5, True)
+        assert (refused.returncode, f"`tiflow job restart {job.handle.id}`" in refused.stderr) == (5, True)
 
         shared.cli("job", "restart", job.handle.id, check=True)
 

@@ -58,6 +58,8 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         old.wait()
 
         cluster.cli("job", "submit", "--from", old.id, "--id", "new", check=True)
+        for again in (("submit", "--from"), ("restart",)):
+            assert "job new already continues" in cluster.cli("job", *again, old.id).stderr
         old.delete()
 
         job.handle = client.job("new")

@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 import pytest
 import sqlalchemy as sa
 
+from tests.mysql import Server
 from tiflow.framework import Final
 from tiflow.framework.target import Target
 
@@ -52,3 +53,12 @@ def test_a_step_that_ends_the_transaction_changes_neither_rows_nor_cursor(url: s
         with pytest.raises(Final, match="must not commit"):
             target.advance(0, b"0", step)
         assert (target.advance(0, b"0", bytes), execute(url, "SELECT n FROM numbers")) == (b"0", [])
+
+
+@pytest.mark.mysql
+def test_the_transaction_of_a_frozen_attempt_ends_after_the_time_limit_of_a_step(mysql: Server):
+    url = mysql.create_database("frozen")
+    with closing(Target(url, "run", 0.1)) as frozen, closing(Target(url, "run")) as successor:
+        with pytest.raises(sa.exc.OperationalError):
+            frozen.advance(0, b"0", lambda _: successor.advance(0, b"0", lambda _: b"new") and b"old")
+        assert successor.advance(0, b"0", bytes) == b"new"

@@ -349,8 +349,9 @@ def resume(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     with connect(master_addrs) as client:
         info = client.resume(job_id)
     if info.state in ("Failed", "Canceled"):
+        remedy = "restart" if _is_long_running(info) else "retry"
         raise FailedPrecondition(
-            f"job {info.id} is {info.state}, not paused; `tiflow job retry {info.id}` runs it again"
+            f"job {info.id} is {info.state}, not paused; `tiflow job {remedy} {info.id}` continues it"
         )
     if as_json:
         print_json(info)
@@ -771,7 +772,13 @@ def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
     ]
 
 
+def _is_long_running(info: "JobInfo") -> bool:
+    return info.type not in ("python", "command", "pool", "")
+
+
 def _verdict(info: "JobInfo") -> str:
+    if _is_long_running(info):  # its workers come and go, so their number says nothing
+        return f"job {info.id} is {info.state} after {_took(info)}"
     if not info.total:
         return f"job {info.id} is {info.state}: it had no tasks"
     parts = [f"{info.succeeded} of {info.total} tasks succeeded"]

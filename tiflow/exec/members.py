@@ -135,11 +135,11 @@ class Members:
         slot.watching = asyncio.create_task(self._watch(slot, send_signal))
 
     async def _watch(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
-        """Report a member that is stuck, and then kill it. One that is being stopped has its grace period."""
+        """Report a member that is stuck, and then kill it."""
         liveness, reported = slot.liveness, ""
         while not liveness.expired:
             await asyncio.sleep(member_protocol.HEARTBEAT_S)
-            if slot.stopping or self._here.get(slot.key) is not slot:
+            if self._here.get(slot.key) is not slot:
                 return
             liveness.tick()
             if liveness.stuck and not reported:
@@ -185,7 +185,8 @@ class Members:
                     slot.liveness.give_up(reason)
                 case member_protocol.End():
                     slot.end = note
-                    slot.liveness.give_up("")  # a thread that hangs would keep the process alive
+                    if not slot.stopping:  # otherwise its threads have the grace period
+                        slot.liveness.give_up("")  # a thread that hangs would keep the process alive
 
         opened = await Link.open(slot.sock, on_ask, on_note)
         rows = await self._rows_for(slot) if slot.is_master else None

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.framework.member import WorkerSpec
-from tiflow.framework.port import MASTER_GROUP, WORKERS_MAX, About
+from tiflow.framework.port import GRACE_S_MAX, MASTER_GROUP, WORKERS_MAX, About
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Framework, GroupSpec, PlacementPolicy, RetryPolicy, advertised
 from tiflow.spec.parse import parse_resources, parse_selector
@@ -17,7 +17,6 @@ from tiflow.spec.record import share_defaults
 from tiflow.spec.validate import check_group, check_size
 
 DIGEST_BYTES = 16
-GRACE_S_MAX = 3_600
 _TYPES: dict[str, tuple[Any, str]] = {
     "config": (Mapping, "a dict"),
     "kind": (str, "a string"),

@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -12,7 +13,9 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.framework.member import DEFAULT_KIND, Final, JobMaster, Worker, WorkerSpec, WorkerView
-from tiflow.framework.port import WORKERS_MAX, StopReason
+from tiflow.framework.port import CHECKPOINT_BYTES_MAX, GRACE_S_MAX, WORKERS_MAX, StopReason
+from tiflow.spec.failures import cut, describe, traceback_of
+from tiflow.spec.model import RetryPolicy
 
 if TYPE_CHECKING:
     import sqlalchemy
@@ -21,6 +24,10 @@ if TYPE_CHECKING:
 
 PARTITIONS_MAX = 5_000  #: each needs one of the 10,000 checkpoints of a job
 WORKERS_DEFAULT = 2
+SAVE_S = 10  #: time for saving the last cursor of a worker that is stopped
+VALUE_BYTES_MAX = CHECKPOINT_BYTES_MAX - 1_024
+WATCH_S = 1.0
+SLOT_WAIT_S = 10.0  #: how long a worker waits for a slot before the others take over its partitions
 PLAN_KEY = "tiflow/partitions"
 CURSOR_CHARS = 60  #: length of a cursor in the status of a worker
 
@@ -57,8 +64,7 @@ class Partitioned(JobMaster):
     updatable: ClassVar[Sequence[str] | None] = ()  #: keys of the config that may change, besides `workers`
     poll_s: float = 1.0  #: seconds between a step that has not changed the cursor and the next one of that partition
     step_timeout_s: float | None = 600.0  #: seconds after which a step is stuck, and its worker is replaced
-    #: selectors, resources and placement of the workers, and the time to complete a step when they are stopped
-    worker_spec: WorkerSpec = WorkerSpec(grace_s=30)
+    worker_spec: WorkerSpec = WorkerSpec()  #: selectors, resources and placement of the workers
 
     _target: "Target | None" = None
 
@@ -127,20 +133,64 @@ class Partitioned(JobMaster):
             await self.save(PLAN_KEY, plan)
         total = len(plan["partitions"])
         count = min(self.config.get("workers", WORKERS_DEFAULT), total)
-        configs = [{"job": self.config, "number": number, "count": count} for number in range(count)]
-        await self.set_workers({f"worker-{one['number']}": replace(self.worker_spec, config=one) for one in configs})
-        self.report({"partitions": total, "workers": count})
-        team = self._runtime.team
-        await team.until(lambda: team.ended or bool(self._failed_workers()))
-        for worker in self._failed_workers():
-            raise Final(f"{worker.name} failed: {worker.error}")
-        if any(worker.state == "canceled" for worker in self.workers.values()):
-            await asyncio.Event().wait()  # the job was canceled, so this attempt is about to be stopped
+        if str(self.target_url()).startswith("sqlite"):  # it has one lock for all writers, which is not fair
+            count = min(count, 1)
+        await self._supervise(count, total)
         results = [_decode(await self.load(_key(index))).value for index in range(total)]
         return await asyncio.to_thread(self.result, results)
 
-    def _failed_workers(self) -> list[WorkerView]:
-        return [worker for worker in self.workers.values() if worker.state == "failed"]
+    async def _supervise(self, wanted: int, partitions: int) -> None:
+        """Run workers until they have succeeded. If some get no slot, the others take over their partitions, and
+        spare workers wait in their place: one that starts shows that there is a slot again."""
+        count = wanted
+        if self._named("spare"):  # an earlier attempt was short of slots
+            count = min(wanted, len(self._named("worker")))
+        while True:
+            if count != len(self._named("worker")):  # spares must not take the slots of the replaced workers
+                await self._declare(count, 0)
+            await self._declare(count, wanted - count)
+            self.report({"partitions": partitions, "workers": count} | ({"wanted": wanted} if count < wanted else {}))
+            if not (more := await self._watch()):
+                return
+            count += more
+
+    async def _declare(self, count: int, spares: int) -> None:
+        # a worker that is stopped may complete its step
+        spec = replace(self.worker_spec, grace_s=min((self.step_timeout_s or GRACE_S_MAX) + SAVE_S, GRACE_S_MAX))
+        workers = {
+            f"worker-{number}": replace(spec, config={"job": self.config, "number": number, "count": count})
+            for number in range(count)
+        }
+        try:
+            await self.set_workers(workers | {f"spare-{n}": replace(spec, config={}) for n in range(spares)})
+        except ValueError as error:
+            raise Final(f"worker_spec: {error}") from None
+
+    async def _watch(self) -> int:
+        """Wait until the number of workers should change, and return by how many; 0: all have succeeded."""
+        workers, now = self._named("worker"), asyncio.get_running_loop().time
+        retry = (self.worker_spec.retry or RetryPolicy()).with_defaults(self._runtime.about.retry)
+        since_s: dict[tuple[str, int], float] = {}  # by name and attempt of the workers that wait
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WATCH_S):
+                    await self._runtime.team.until(lambda: all(one.state == "succeeded" for one in workers))
+                    return 0
+            if failed := [one for one in workers if one.state == "failed"]:
+                raise Final(f"{failed[0].name} failed: {failed[0].error}")
+            waiting = {(one.name, one.attempt): one for one in workers if one.state == "waiting"}
+            since_s = {key: since_s.get(key, now()) for key in waiting}
+            starved = sum(
+                now() - since_s[key] > SLOT_WAIT_S + (retry.backoff_after_s(one.failures) if one.failures else 0)
+                for key, one in waiting.items()
+            )
+            if 0 < starved < len(workers):
+                return -starved
+            if started := sum(one.state == "running" for one in self._named("spare")):
+                return started
+
+    def _named(self, prefix: str) -> list[WorkerView]:
+        return [worker for name, worker in self.workers.items() if name.startswith(prefix)]
 
     def _list_partitions(self) -> list[Any]:
         found = self.partitions()
@@ -149,7 +199,7 @@ class Partitioned(JobMaster):
         partitions = list(islice(found, PARTITIONS_MAX + 1))
         if len(partitions) > PARTITIONS_MAX:
             raise Final(f"partitions returned more than {PARTITIONS_MAX}; make each partition larger")
-        _check_plain(partitions, "partitions")
+        _check_returned(partitions, "partitions")
         return partitions
 
 
@@ -170,38 +220,73 @@ class _PartitionWorker(Worker):
     job_type: ClassVar[type[Partitioned]]
 
     async def on_start(self) -> None:
-        job = self._job = self.job_type()
-        job.job_id, job.name, job.attempt = self.job_id, self.name, self.attempt
-        job.config, job.log, job._runtime = self.config["job"], self.log, self._runtime
+        if not self.config:  # a spare
+            await asyncio.Event().wait()
+        self._job = self._new_job(None)
+        self._failures: dict[int, tuple[int, str]] = {}  #: by partition: failed steps in a row, and the last error
         plan = await self.load(PLAN_KEY)
         self._partitions = plan["partitions"]
         own = range(self.config["number"], len(self._partitions), self.config["count"])
         self._positions: dict[int, bytes] = {index: await self.load(_key(index), _START) for index in own}
         self._stepping = asyncio.Lock()
         self._thread = ThreadPoolExecutor(1, "step")
-        if url := job.target_url():
+        if url := self._job.target_url():
             from tiflow.framework.target import Target  # SQLAlchemy is slow to import
 
-            job._target = Target(url, plan["id"])
+            self._job._target = Target(url, plan["id"], self._job.step_timeout_s)
+
+    def _new_job(self, target: "Target | None") -> Partitioned:
+        job = self.job_type()
+        job.job_id, job.name, job.attempt, job._target = self.job_id, self.name, self.attempt, target
+        job.config, job.log, job._runtime = self.config["job"], self.log, self._runtime
+        return job
 
     async def run(self) -> None:
-        loop, total = asyncio.get_running_loop(), len(self._positions)
+        loop = asyncio.get_running_loop()
         due_s = {index: 0.0 for index, position in self._positions.items() if not _decode(position).done}
+        self._report(min(self._positions), len(due_s))
         try:
             while due_s:
                 index = min(due_s, key=due_s.__getitem__)
                 await asyncio.sleep(due_s.pop(index) - loop.time())
-                async with self._stepping:
-                    advanced = await self._advance(index)
-                position, status = _decode(self._positions[index]), {}
-                if not position.done:
-                    due_s[index] = loop.time() + (0 if advanced else self._job.poll_s)
-                    status = {"partition": index, "cursor": repr(position.value)[:CURSOR_CHARS]}
-                self.report({"done": f"{total - len(due_s)}/{total}"} | status)
+                try:
+                    async with self._stepping:
+                        pause_s = 0 if await self._advance(index) else self._job.poll_s
+                    self._failures.pop(index, None)
+                except Exception as error:  # noqa: BLE001  raised by the job type
+                    pause_s = self._back_off(index, error, others_work=not due_s.keys() <= self._failures.keys())
+                if not _decode(self._positions[index]).done:
+                    due_s[index] = loop.time() + pause_s
+                self._report(index, len(due_s))
         finally:
             if self._job._target is not None:
                 self._thread.submit(self._job._target.close)
             self._thread.shutdown(wait=False)
+
+    def _back_off(self, index: int, error: Exception, *, others_work: bool) -> float:
+        """Return the pause of a partition whose step has failed, so that the others continue. Raise the error instead
+        if none of them works, or if the retry policy may end the job."""
+        retry = self._runtime.about.retry
+        if (
+            not others_work
+            or retry.attempts
+            or isinstance(error, Final)
+            or type(error).__name__ in retry.final_errors
+        ):
+            raise error
+        self.log.error("step_failed", partition=index, exception=traceback_of(error))
+        failures = self._failures.get(index, (0, ""))[0] + 1
+        self._failures[index] = failures, cut(f"partition {index}: {describe(error)}")
+        self._job = self._new_job(self._job._target)  # the connections of the old instance may be broken
+        return retry.backoff_after_s(failures)
+
+    def _report(self, index: int, left: int) -> None:
+        status: dict[str, Any] = {"done": f"{len(self._positions) - left}/{len(self._positions)}"}
+        if self._failures:
+            status |= {"failing": len(self._failures), "error": max(self._failures.values())[1]}
+        elif not (position := _decode(self._positions[index])).done:
+            status |= {"partition": index, "cursor": repr(position.value)[:CURSOR_CHARS]}
+        self.report(status)
 
     async def on_stop(self, reason: StopReason) -> None:
         """Complete the current step and begin no other, so that a planned stop repeats no work."""
@@ -212,10 +297,13 @@ class _PartitionWorker(Worker):
         before, target, step = self._positions[index], self._job._target, partial(self._step, index)
         work = partial(step, before) if target is None else partial(target.advance, index, _START, step)
         self.expect_progress(self._job.step_timeout_s)
-        after = self._positions[index] = await asyncio.get_running_loop().run_in_executor(self._thread, work)
-        self.expect_progress(None)
+        try:
+            after = await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        finally:
+            self.expect_progress(None)
         if after != before and (target is None or _decode(after).done):
             await self.save(_key(index), after)
+        self._positions[index] = after
         return after != before
 
     def _step(self, index: int, saved: bytes) -> bytes:
@@ -232,12 +320,19 @@ class _PartitionWorker(Worker):
         if returned is None:  # a forgotten `return` must not repeat the first step forever
             raise Final("step returned None; return Done(), or a cursor: for example 0 if there is nothing to do yet")
         position = _Position(True, returned.result) if isinstance(returned, Done) else _Position(False, returned)
-        _check_plain(position.value, "step")
+        _check_returned(position.value, "step")
         return msgpack.encode(position)
 
 
 def _key(index: int) -> str:
     return f"tiflow/partition/{index}"
+
+
+def _check_returned(value: Any, method: str) -> None:
+    """Raise Final unless the value can be saved."""
+    _check_plain(value, method)
+    if (size := len(msgpack.encode(value))) > VALUE_BYTES_MAX:
+        raise Final(f"{method} must return at most {VALUE_BYTES_MAX} bytes, got {size}; write large data elsewhere")
 
 
 def _check_plain(value: Any, method: str) -> None:

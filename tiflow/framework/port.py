@@ -20,6 +20,7 @@ BODY_BYTES_MAX: Final = 8 << 20  #: body of a request or response
 CHECKPOINT_BYTES_MAX: Final = 4 << 20
 STATUS_BYTES_MAX: Final = 16 << 10
 SAMPLES_MAX: Final = 64  #: metrics per member
+GRACE_S_MAX: Final = 3_600
 WORKERS_MAX: Final = POOL_GROUPS_MAX - 1  #: per job; the job master is a group, too
 MASTER: Final = ""  #: name of the job master
 #: method of the request in which the leader asks a job master whether it accepts a new config. The body is the

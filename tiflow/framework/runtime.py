@@ -95,7 +95,7 @@ class Runtime:
         self.promise = Promise(lambda reason: self._port.stuck(reason))
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._cls = cls
-        self._about = about
+        self.about = about
         self._log = log
         self._is_master = not about.kind
         self._outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
@@ -114,6 +114,7 @@ class Runtime:
         self._status: deque[bytes] = deque(maxlen=1)  #: the newest status, until it is sent; threads append to it
         self._reporting: asyncio.TimerHandle | None = None
         self._reported_at = float("-inf")
+        self._is_config_free = False  #: whether the job has done nothing that depends on its config
         self._member: Member | None = None
         self.team = Team(rows, self._retry_while_unavailable)  # before `connect`, after which updates may arrive
         self._port = connect(self)
@@ -151,13 +152,13 @@ class Runtime:
 
     async def _start_and_run(self, member: Member) -> Any:
         if isinstance(member, JobMaster):
-            await check_against_checkpoints(member, self._about.config)
+            self._is_config_free = await check_against_checkpoints(member, self.about.config)
         await member.on_start()
         self._started.set()
         return await member.run()
 
     def _create_member(self) -> Member:
-        about = self._about
+        about = self.about
         config = msgpack.decode(about.config) if about.config else {}
         if not isinstance(config, dict):
             raise ValueError(f"config is of type {type(config).__name__}: must be a table of keys and values")
@@ -296,6 +297,8 @@ class Runtime:
     # ---- methods of `Member`
 
     def report(self, status: Mapping[str, Any]) -> None:
+        if not isinstance(status, Mapping):
+            raise ValueError(f'status = {status!r:.80}: must be a dict, for example {{"rows": 7}}')
         try:
             data = _encode(dict(status))
         except _ENCODE_ERRORS as error:
@@ -326,7 +329,13 @@ class Runtime:
             raise ValueError(
                 f"value of {key!r}: must have at most {CHECKPOINT_BYTES_MAX} bytes, got {len(data)}; use several keys"
             )
+        await self._bind_config()
         await self._put(_key(key), data)
+
+    async def _bind_config(self) -> None:
+        if self._is_config_free:
+            await self._put(CONFIG_KEY, _encode(self.about.config))
+            self._is_config_free = False
 
     async def load(self, key: str, default: Any) -> Any:
         with self.promise.waiting():
@@ -372,7 +381,7 @@ class Runtime:
         data = encode_message(message)
         outbox = self._outboxes.get(to)
         if outbox is None:
-            outbox = self._outboxes[to] = Outbox(self._about.name, self._about.attempt, to, self._deliver)
+            outbox = self._outboxes[to] = Outbox(self.about.name, self.about.attempt, to, self._deliver)
             self._senders[to] = self._spawn(self._send_queued(outbox))
         await outbox.put(data)
 
@@ -393,7 +402,8 @@ class Runtime:
     async def set_workers(self, kinds: Collection[str], workers: Mapping[str, Any]) -> None:
         from tiflow.framework.declarations import groups_for  # workers start faster without the validator
 
-        wanted = groups_for(self._about, kinds, workers)
+        wanted = groups_for(self.about, kinds, workers)
+        await self._bind_config()
         # continue if the caller is canceled: the next call must not find requests whose outcome is unknown
         await asyncio.shield(self._spawn(self.team.reconcile(self._port, wanted)))
 
@@ -425,7 +435,7 @@ class Runtime:
 
     async def on_request(self, request: Request) -> Response:
         if request.method == CHECK_UPDATE and issubclass(self._cls, JobMaster):
-            return answer_update(self._cls, self._about.config, request.body)
+            return answer_update(self._cls, request.body if self._is_config_free else self.about.config, request.body)
         await self._started.wait()
         return await self.routes.answer(request)
 

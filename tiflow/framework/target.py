@@ -19,16 +19,22 @@ CURSORS = sa.Table(
     sa.Column("partition_index", sa.Integer, primary_key=True, autoincrement=False),
     sa.Column("position", sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"), nullable=False),
 )
-SQLITE_LOCK_S = 600  #: how long a step waits for those of other workers; SQLite has one lock for all writers
+IDLE_MARGIN_S = 2
+#: by dialect: lets the server end a connection that is idle for so many seconds. The transaction of a machine that is
+#: frozen or gone would otherwise keep its locks for hours
+_LIMIT_IDLE = {
+    "mysql": "SET SESSION wait_timeout = {}",
+    "mariadb": "SET SESSION wait_timeout = {}",
+    "postgresql": "SET LOCAL idle_in_transaction_session_timeout = '{}s'",
+}
 
 
 class Target:
     """The target database of a worker. Its methods block. Raises Final if the URL is invalid."""
 
-    def __init__(self, url: str, run_id: str) -> None:
+    def __init__(self, url: str, run_id: str, step_timeout_s: float | None = None) -> None:
         try:
-            options = {"timeout": SQLITE_LOCK_S} if sa.make_url(url).get_backend_name() == "sqlite" else {}
-            self._engine = sa.create_engine(url, pool_pre_ping=True, connect_args=options)
+            self._engine = sa.create_engine(url, pool_pre_ping=True)
         except (sa.exc.ArgumentError, ValueError, ImportError) as error:
             reason = f" ({error})" if isinstance(error, ImportError) else ""  # others may show the password
             raise Final(
@@ -36,6 +42,8 @@ class Target:
             ) from None
         self.connection: sa.Connection | None = None  #: the transaction of the current step
         self._run_id = run_id
+        statement = _LIMIT_IDLE.get(self._engine.dialect.name, "")
+        self._limit_idle = statement.format(int(step_timeout_s) + IDLE_MARGIN_S) if step_timeout_s else ""
         self._has_row: set[int] = set()
         sa.event.listen(self._engine, "commit", self._refuse_commit)
 
@@ -45,6 +53,8 @@ class Target:
             self._add_row(index, first)
         own = (CURSORS.c.run_id == self._run_id, CURSORS.c.partition_index == index)
         with self._engine.connect() as connection, connection.begin() as transaction:
+            if self._limit_idle:
+                connection.exec_driver_sql(self._limit_idle)
             connection.execute(CURSORS.update().where(*own).values(position=CURSORS.c.position))  # locks
             before = connection.execute(sa.select(CURSORS.c.position).where(*own).with_for_update()).scalar_one()
             savepoint = connection.begin_nested()

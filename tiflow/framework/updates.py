@@ -24,16 +24,18 @@ def answer_update(master: type[JobMaster], old: bytes, new: bytes) -> Response:
     return Response()
 
 
-async def check_against_checkpoints(master: JobMaster, config: bytes) -> None:
+async def check_against_checkpoints(master: JobMaster, config: bytes) -> bool:
     """Raise Final if the checkpoints were saved under a config that must not become this one (msgpack). That happens
-    after `--from`, and after an update while the job master was not running."""
+    after `--from`, and after an update while the job master was not running.
+
+    Return whether the config has yet to be saved, with the first checkpoint or worker. Until then it may change.
+    """
     if master.updatable is None:
-        return
-    old = await master.load(CONFIG_KEY)
-    if old is not None:
+        return False
+    if (old := await master.load(CONFIG_KEY)) not in (None, config):
         _check_updatable(type(master), msgpack.decode(old), msgpack.decode(config))
-    if old != config:
         await master.save(CONFIG_KEY, config)
+    return old is None
 
 
 def _check_updatable(master: type[JobMaster], old: dict[str, Any], new: dict[str, Any]) -> None:
@@ -43,5 +45,5 @@ def _check_updatable(master: type[JobMaster], old: dict[str, Any], new: dict[str
     if fixed := [key for key in differing_keys(old, new) if key not in allowed]:
         raise Final(
             f"{', '.join(fixed)}: cannot change once the job has started (`updatable` in its job type: "
-            f"{', '.join(allowed) or 'nothing'}); use the old value, or start from the beginning in a new job"
+            f"{', '.join(allowed) or 'nothing'}); undo the change, or start from the beginning in a new job"
         )

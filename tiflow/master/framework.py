@@ -18,6 +18,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.sched.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.model import Job
+from tiflow.sched.state import State
 from tiflow.sched.views import job_state
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
 from tiflow.spec.update import changed_keys, check_same_type, master_of
@@ -48,6 +49,8 @@ class FrameworkService:
             )
         if request.token in (job.token, job.retry_token):  # a repeated request
             return self._jobs.submitted_info(job)
+        if job.ended_at_ms:
+            _check_not_continued(self._jobs.state, job)
         if state is not self._jobs.state and not (job.done or member):  # archived: a new job with its id continues
             command = SubmitJob(job.spec, request.token, self._proposer.now_ms(), caller.name, from_uid=job.uid)
             return await self._submit(command, caller)
@@ -73,6 +76,7 @@ class FrameworkService:
                 f"job {old.id} is {job_state(state, old)}, so both jobs would do the same work; cancel it and wait "
                 f"for its end, or change it with `tiflow job update {old.id} FILE`"
             )
+        _check_not_continued(current, old)
         return await self._submit(replace(command, from_uid=old.uid), caller)
 
     async def _submit(self, command: SubmitJob, caller: Caller) -> JobInfo:
@@ -179,6 +183,24 @@ class FrameworkService:
             uid = holder.uid
         assert self._jobs.archive is not None, "a leader has an archive"
         return self._jobs.archive.checkpoints, Holder(uid, holder.name, holder.attempt)
+
+
+def _check_not_continued(state: State, ended: Job) -> None:
+    """Raise FailedPrecondition if an active job has checkpoints of the same origin as this one."""
+
+    def line(job: Job | None) -> set[int]:
+        uids = set()
+        while job is not None:
+            uids |= {job.uid, job.from_uid or job.uid}
+            job = state.job_of(job.from_uid)
+        return uids
+
+    own = line(ended)
+    for uid in state.framework:
+        if own & line(state.job_of(uid)):
+            raise FailedPrecondition(
+                f"job {state.job_ids[uid]} already continues the work of {ended.id}; cancel it first"
+            )
 
 
 def _numbered(

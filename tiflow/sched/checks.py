@@ -132,7 +132,8 @@ def _check_placement(state: State, placement: Placement) -> None:
     assert placement.left.bit_length() <= placement.stop - placement.start <= state.limits.placement_tasks_max, (
         placement
     )
-    assert policy.allows_retry(placement.failures), placement
+    updated = state.jobs[placement.job_id].outdated_below  # an update may have lowered the number of attempts
+    assert updated or policy.allows_retry(placement.failures), placement
     assert len(set(placement.lost_on)) < state.limits.lost_executors_max, placement
     assert placement.attempt > placement.failures + len(placement.lost_on), placement
     executor = state.executors[placement.executor]

@@ -85,13 +85,17 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
         return job
     if job.done:
         raise FailedPrecondition(f"job {job.id} has finished; `tiflow job submit FILE --from {job.id}` continues it")
+    stands_still = job.paused or job.closed
+    if stands_still and job.uid in state.of_job:
+        raise FailedPrecondition(
+            f"job {job.id} is {job_state(job, state.groups_of(job))}; update it when it has stopped"
+        )
     check_specs(state, f"job {job.id}", command.spec_bytes - job.spec_bytes)
     if (retry := draft.retry((job.uid, MASTER_GROUP), 0)) is not None:
         due_at_ms = min(retry.due_at_ms, state.now_ms)
         draft.retries[job.uid, MASTER_GROUP, 0] = replace(retry, due_at_ms=due_at_ms, failures=0)
-    master, *workers = state.groups_of(job)
-    for group in workers if (job.paused or job.closed) and not master.running else ():
-        if not (group.running or group.succeeded):
+    for group in state.groups_of(job)[1:] if stands_still else ():
+        if not group.succeeded:
             revoke(draft, (job.uid, group.name), 0, group.count, force=False)
             job = _remove_ended(draft, job, group.name)
     spec = replace(job.spec, groups=(command.master,))

@@ -59,7 +59,9 @@ def differing_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
 
 
 def _same(old: Any, new: Any) -> bool:
-    return bool(old == new) or msgpack.encode(old) == msgpack.encode(new)  # nan is not equal to itself
+    if isinstance(old, dict) and isinstance(new, dict):
+        return not differing_keys(old, new)
+    return msgpack.encode(old) == msgpack.encode(new)  # in Python, 1 == True and nan != nan
 
 
 def _differing_fields(old: Struct, new: Struct, *ignored: str) -> Iterator[str]:

@@ -84,6 +84,7 @@ def test_an_idle_partition_is_polled_and_does_not_delay_the_others():
         ({}, [1], lambda job: None, "step returned None"),
         ({}, [1], lambda job: {"day": date(2026, 1, 1)}, "which cannot be saved"),
         ({}, [1], lambda job: next(iter(())), "StopIteration"),
+        ({}, [1], lambda job: Done(bytes(5 << 20)), "step must return at most"),
         ({}, [1], lambda job: job.target, "only if target_url"),
     ],
 )
@@ -94,5 +95,55 @@ def test_mistakes_fail_the_job_with_the_reason(config: Any, partitions: Any, ste
         async with testing.Job(wrong, config, retry=RetryPolicy(attempts=1)) as job:
             assert await job.ended() == "Failed"
             assert text in job.error
+
+    testing.run(scenario())
+
+
+def test_a_failing_partition_stops_no_other_and_a_typo_can_be_corrected_before_the_work_begins():
+    class Poisoned(Partitioned):
+        def partitions(self) -> Any:
+            return range(self.config["count"])
+
+        def step(self, partition: Any, cursor: Any) -> Any:
+            assert not hasattr(self, "broken")
+            if partition == 0:
+                self.broken = True
+                raise KeyError("poison")
+            return Done() if partition == 1 else 0
+
+    async def scenario() -> None:
+        async with testing.Job(Poisoned, {"cuont": 3}) as job:
+            await asyncio.sleep(5)
+            await job.update({"count": 3, "workers": 1})
+            await asyncio.sleep(100)
+            worker = job.worker("worker-0")
+            assert worker.status == {"done": "1/3", "failing": 1, "error": "partition 0: KeyError: 'poison'"}
+            assert worker.attempt == 1
+
+    testing.run(scenario())
+
+
+def test_all_partitions_are_served_while_slots_are_missing_and_the_workers_return_with_them():
+    served: dict[int, str] = {}
+
+    class Endless(Partitioned):
+        def partitions(self) -> Any:
+            return range(8)
+
+        def step(self, partition: Any, cursor: Any) -> Any:
+            served[partition] = self.name
+            return 0
+
+    async def scenario() -> None:
+        async with testing.Job(Endless, {"workers": 4}) as job:
+            for slots, workers in ((3, 2), (4, 3), (9, 4)):
+                job.slots = slots
+                await asyncio.sleep(20)
+                served.clear()
+                job.log.clear()
+                await job.update({"workers": 4})
+                await asyncio.sleep(60)
+                assert (len(served), len(set(served.values()))) == (8, workers)
+                assert not [line for line in job.log if "worker-" in line], "a new job master restarts none"
 
     testing.run(scenario())

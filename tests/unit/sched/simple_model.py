@@ -359,13 +359,14 @@ class ReferenceModel:
     def _update(self, command: UpdateJob, now_ms: int, reply: Reply) -> None:
         job = self.jobs[command.uid]
         changes = job.specs["master"] != command.master
-        assert (reply.error is not None) is (changes and job.done)
-        if changes and not job.done:
+        stands_still = job.paused or job.closed
+        refused = job.done or (stands_still and any(task.placement for task in job.all()))
+        assert (reply.error is not None) is (changes and refused)
+        if changes and not refused:
             job.specs["master"], job.policies["master"] = command.master, command.master.retry
             job.start_waiting("master", None, now_ms)
-            stands_still = (job.paused or job.closed) and not job.tasks["master"][0].placement
             for name in list(job.added) if stands_still else ():
-                if not any(task.placement or task.state is TaskState.SUCCEEDED for task in job.tasks[name]):
+                if not any(task.state is TaskState.SUCCEEDED for task in job.tasks[name]):
                     for task in job.tasks[name]:
                         if task.state is WAITING:
                             task.move(TaskState.CANCELED)
