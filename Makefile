@@ -73,7 +73,7 @@ sim: dev-setup  ## Test consensus with N new random schedules (N=2000); prints h
 	$(PY) -m tests.sim.raft $(N) $(SIM_ARGS)
 
 .PHONY: chaos
-chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2, mkfs.ext4, iptables)
+chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2, mkfs.ext4, iptables, MariaDB)
 	$(PY) -m tests.chaos $(CHAOS_ARGS)
 
 .PHONY: chaos-metadata

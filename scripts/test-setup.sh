@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what `make engine_unit_test` needs apart from Python packages: the venv module, a MariaDB server for the tests
-# marked mysql, strace for tests of failing disks, and CPython's own tests of executors. It needs root and Debian; on
-# other systems it prints instructions.
+# marked mysql, strace for tests of failing disks, iproute2 for cut links, and CPython's own tests of executors. It needs
+# root and Debian; on other systems it prints instructions.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin:/usr/local/sbin"
@@ -22,6 +22,7 @@ missing=()
 command -v mariadbd >/dev/null && command -v mariadb-install-db >/dev/null ||
     missing+=(mariadb-server-core mariadb-client-core)
 command -v strace >/dev/null || missing+=(strace)
+command -v ip >/dev/null || missing+=(iproute2)
 cpython=.tools/cpython/test_concurrent_futures.py
 [ ${#missing[@]} -eq 0 ] && [ -e $cpython ] && exit 0
 

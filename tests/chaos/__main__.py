@@ -4,13 +4,15 @@ Three masters and two executors run on separate hosts (network namespaces), and 
 own. While jobs are submitted, one fault after the other is injected: kill -9, SIGSTOP, an isolated host, a one-way
 partition, a leader that reaches the executors but no other master, packet loss, a slow link, a disk that is almost or
 completely full, a power cut of all masters, and harmful tasks: one hangs in the kernel, one forks endlessly, one
-leaves a hidden process, one stops and kills the process that started it. At the end all faults are healed, and the
-results are checked:
+leaves a hidden process, one stops and kills the process that started it. Also: a leader that no executor reaches, a
+wrong clock, a copied executor, a crashed host, and a MariaDB that is killed or stopped. Every third time, two faults
+overlap. At the end all faults are healed, and the results are checked:
 
 - every job whose submission was answered is Finished, with the right results;
 - the log has exactly one finish per task;
 - the harmful tasks have ended, too;
 - no two attempts of a task were alive at the same time (the tasks record when they are alive);
+- the workers of `fake` jobs have counted exactly (`tiflow.chaos`);
 - no term had two leaders;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable.
 """
@@ -18,12 +20,14 @@ results are checked:
 import random
 import re
 import shutil
+import subprocess
+import sys
 import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -31,16 +35,19 @@ import click
 from rich.console import Console
 
 from tests.chaos.history import Histories
+from tests.cluster.clocks import WrongClocks
 from tests.cluster.harness import Cluster, eventually
-from tests.cluster.network import Network, can_lose, enter_own_network
+from tests.cluster.network import OUTSIDE, Network, can_lose, enter_own_network
 from tests.cluster.volumes import MIB, PowerCut
 from tests.cluster.work import marks
 from tests.hanging import HangingShare
+from tests.mysql import Server, new_server
 from tiflow.client.client import JobHandle
 from tiflow.errors import TiflowError
 
 WORK = [str(Path(marks.__file__).parent)]
 MASTERS, EXECUTORS = ["m1", "m2", "m3"], ["e1", "e2"]
+COPY = "copy"  #: an executor with a copied data directory
 HOSTS = MASTERS + EXECUTORS
 CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms", "raft": {"disk-reserve-bytes": 16 * MIB}}
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
@@ -85,9 +92,13 @@ class Load(threading.Thread):
 
 
 class Nemesis:
-    """Injects one fault at a time, and heals it before the next one."""
+    """Injects one or two faults at a time, and heals them before the next ones."""
 
-    def __init__(self, cluster: Cluster, network: Network, power: PowerCut, seed: int) -> None:
+    def __init__(
+        self, cluster: Cluster, network: Network, power: PowerCut, clocks: WrongClocks, database: Server, seed: int
+    ) -> None:
+        self._clocks = clocks
+        self._database = database
         self._cluster = cluster
         self._network = network
         self._power = power
@@ -112,18 +123,25 @@ class Nemesis:
             self._task_forks,
             self._task_hides,
             self._task_kills,
+            self._kill_host,
+            self._copy_executor,
             *([self._lossy] if can_lose() else []),
         ]
+        #: faults that can be added to any of the others
+        self._overlapping = [self._leader_without_executors, self._wrong_clock, self._database_down]
+        self._faults += self._overlapping
         if not can_lose():
             console.print("iptables is not installed: no packet loss is injected")
 
     def step(self) -> None:
         if not self._remaining:  # inject each fault once before any is repeated
             self._remaining = self._random.sample(self._faults, len(self._faults))
-        fault = self._remaining.pop()
-        what = fault()
-        self.injected[fault.__name__.removeprefix("_")] += 1
-        console.print(f"{time.strftime('%H:%M:%S')}  {what}")
+        faults = [self._remaining.pop()]
+        if faults[0] not in self._overlapping and self._random.random() < 1 / 3:
+            faults.append(self._random.choice(self._overlapping))
+        for fault in faults:
+            self.injected[fault.__name__.removeprefix("_")] += 1
+            console.print(f"{time.strftime('%H:%M:%S')}  {fault()}")
         time.sleep(self._random.uniform(0.5, 6.0))
         self.heal()
         time.sleep(self._random.uniform(0.5, 3.0))
@@ -133,6 +151,10 @@ class Nemesis:
             self._share.end()
             self._share = None
         self._network.heal()
+        self._clocks.set(0, *HOSTS)
+        self._database.revive()
+        if COPY in self._cluster.executors and self._cluster.running(COPY):
+            self._cluster.kill(COPY)
         for name in MASTERS:
             self._power.ballast(name).remove()
         for name in HOSTS:
@@ -173,6 +195,35 @@ class Nemesis:
         name = self._leader()
         self._network.isolate(name, MASTERS)
         return f"cut the links between the leader, {name}, and the other masters, but not those to the executors"
+
+    def _leader_without_executors(self) -> str:
+        name = self._leader()
+        self._network.isolate(name, EXECUTORS)
+        return f"cut the links between the leader, {name}, and the executors"
+
+    def _wrong_clock(self) -> str:
+        name, ahead_s = self._random.choice([self._leader(), *HOSTS]), self._random.choice([-3_600, 5, 3_600])
+        self._clocks.set(ahead_s, name)
+        return f"the clock of {name} is {ahead_s} s ahead"
+
+    def _database_down(self) -> str:
+        fault = self._random.choice([self._database.kill, self._database.pause])
+        fault()
+        return f"database: {fault.__name__}"
+
+    def _kill_host(self) -> str:
+        name = self._random.choice(EXECUTORS)
+        self._cluster.kill_host(name)
+        return f"killed all processes of {name}"
+
+    def _copy_executor(self) -> str:
+        name, copy = self._random.choice(EXECUTORS), self._cluster.data_dir(COPY)
+        copy.mkdir(exist_ok=True)
+        for file in ("executor.json", "journal"):
+            with suppress(FileNotFoundError):
+                shutil.copy(self._cluster.data_dir(name) / file, copy)
+        (self._cluster.restart if COPY in self._cluster.executors else self._cluster.add_executor)(COPY)
+        return f"started a copy of {name}"
 
     def _lossy(self) -> str:
         name = self._random.choice([self._leader(), *HOSTS])
@@ -272,22 +323,33 @@ def main(seconds: float, seed: int) -> None:
     enter_own_network()
     seed = seed or random.SystemRandom().randrange(1, 1_000_000)
     console.print(f"seed {seed}")
-    network = Network(HOSTS)
+    network = Network([*HOSTS, COPY])
     directory = Path(tempfile.mkdtemp(prefix="tiflow-chaos-"))
     with ExitStack() as stack:
         power = PowerCut(directory, MASTERS, DISK_BYTES)
         stack.callback(power.close)
+        clocks, database = (
+            WrongClocks(directory, *HOSTS),
+            new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve"),
+        )
+        stack.callback(database.remove)
+        database.start()
         cluster = stack.enter_context(
             Cluster(
                 executors=2,
-                slots=2,
+                slots=5,
+                metadata_url=database.create_database("tiflow").replace("127.0.0.1", OUTSIDE),
+                patches=clocks.patches,
                 data_dir=directory,
                 master_config=CONFIG,
                 executor_config=EXECUTOR_CONFIG,
                 network=network,
             )
         )
-        load, nemesis = Load(cluster, seed), Nemesis(cluster, network, power, seed)
+        load, nemesis = Load(cluster, seed), Nemesis(cluster, network, power, clocks, database, seed)
+        options = f"--master-addrs {cluster.master_addrs} --addr {OUTSIDE}:10260 --duration {seconds:g}s --workers 2"
+        fakes = subprocess.Popen([sys.executable, "-m", "tiflow.chaos", *options.split(), "--within", "180s"])
+        stack.callback(fakes.kill)
         load.start()
         histories = Histories(cluster, seed)
         try:
@@ -301,6 +363,8 @@ def main(seconds: float, seed: int) -> None:
         eventually(lambda: len(cluster.status()) == len(MASTERS), within_s=SETTLE_S)
         cluster.wait_leader(within_s=SETTLE_S)
         problems = find_problems(cluster, load, nemesis.harmful)
+        if fakes.wait():
+            problems.append("a fake job has not counted exactly; see above")
         if anomaly := histories.anomaly():
             problems.append(anomaly)
     if problems:

@@ -47,6 +47,7 @@ from tiflow.sched.commands import (
     RestoreJob,
     ResumeJob,
     RetryTasks,
+    RewindSchedule,
     SetFormat,
     SetLimits,
     SetProject,
@@ -325,6 +326,9 @@ class Recorder:
         uid = state.schedules["rare"].uid
         self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
         self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
+        self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
+        self.propose(*(RegisterExecutor("uid-9", where, "e9", "h9:1", 1, location=where) for where in "ab"))
+        self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
 
     def register(self, number: int, boot: int) -> None:
         labels = {"gpu": "a100"} if number == 0 else {}

@@ -100,7 +100,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("schedules.py", "if live and", "if"),
     ("schedules.py", "    if len(live) >= draft.state.limits.schedule_runs_max:", "    if False:"),
     ("schedules.py", 'if schedule.overlap == "replace":', "if False:"),
-    ("schedules.py", "next_at_ms=command.next_at_ms, note=note", "note=note"),
+    ("schedules.py", "        next_at_ms=first_unhandled(schedule, command.next_at_ms),\n", ""),
     ("schedules.py", "if isinstance(job, Job) and job.uid == state.revision:", "if isinstance(job, Job):"),
     ("schedules.py", "len(ended) - schedule.keep", "len(ended) - 1 - schedule.keep"),
     ("schedules.py", "if known.token == command.token:", "if True:"),

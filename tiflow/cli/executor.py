@@ -161,7 +161,8 @@ def _is_own(label: str) -> bool:
 
 
 def _state(info: "ExecutorInfo") -> str:
-    return _availability(info) + (f", cannot kill: {info.stuck}" if info.stuck else "")
+    relay = f", relayed by {info.relay}" if info.relay else ""
+    return _availability(info) + relay + (f", cannot kill: {info.stuck}" if info.stuck else "")
 
 
 def _availability(info: "ExecutorInfo") -> str:

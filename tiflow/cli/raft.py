@@ -8,6 +8,7 @@ import click
 from tiflow.cli.backup import backup, restore
 from tiflow.cli.common import client_options, connect, print_json, print_table, size, span
 from tiflow.cli.raft_log import log
+from tiflow.clock import OFFSET_MS_MAX, show_offset
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -29,6 +30,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     LAG      entries by which a follower is behind the leader
     DISK     free space; below raft.disk-reserve-bytes a leader accepts no commands
     CONTACT  time since the last response to the leader
+    CLOCK    how far its clock is ahead of the leader's; above 500 ms there is a warning, also for executors
 
     \b
     Example: tiflow raft status --master-addrs ip0:10240,ip1:10240,ip2:10240
@@ -37,14 +39,16 @@ def status(master_addrs: str | None, as_json: bool) -> int:
 
     with connect(master_addrs) as client:
         masters = client.raft_status()
-    trouble = diagnose(masters)
+    trouble, warnings = diagnose(masters), _clock_warnings(masters)
     if as_json:
-        print_json({"healthy": not trouble, "trouble": trouble, "masters": masters})
+        print_json({"healthy": not trouble, "trouble": trouble, "warnings": warnings, "masters": masters})
     else:
         print_table(HEADERS, _rows(masters))
         for master in masters:
             if master.error:
                 click.echo(f"{master.name or master.address}: {reason(master.error)}", err=True)
+        for warning in warnings:
+            click.echo(f"warning: {warning}", err=True)
         if trouble:
             click.echo(trouble, err=True)
     return 1 if trouble else 0
@@ -105,6 +109,7 @@ HEADERS = (
     "SNAPSHOT",
     "DISK",
     "CONTACT",
+    "CLOCK",
 )
 
 
@@ -138,9 +143,24 @@ def _short(master: "MasterInfo") -> str:
     return f"{master.disk}: {size(master.disk_free_bytes)} free, {size(master.disk_reserve_bytes)} needed"
 
 
+def _leader(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
+    return max((one for one in masters if one.role == "leader"), key=lambda one: one.term, default=None)
+
+
+def _clock_warnings(masters: Sequence["MasterInfo"]) -> list[str]:
+    if (leader := _leader(masters)) is None:
+        return []
+    offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
+    offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
+    return [
+        f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
+        for name, offset_ms in offsets.items()
+        if abs(offset_ms) > OFFSET_MS_MAX
+    ]
+
+
 def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
-    leaders = [master for master in masters if master.role == "leader"]
-    leader = max(leaders, key=lambda master: master.term, default=None)
+    leader = _leader(masters)
     peers = {peer.name: peer for peer in leader.peers} if leader is not None else {}
     names = {master.address: master.name for master in masters if master.reachable}
     rows: list[tuple[object, ...]] = []
@@ -153,9 +173,10 @@ def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
         if not master.reachable:
             unknown = ("-", "-", "-", "-")
             rows.append(
-                (master.name, master.address, "unreachable", *unknown, *followed[:2], "-", "-", "-", followed[2])
+                (master.name, master.address, "unreachable", *unknown, *followed[:2], "-", "-", "-", followed[2], "-")
             )
             continue
+        offset_ms = leader.master_clocks_ms.get(master.address) if leader is not None else None
         age_s = master.snapshot_age_s
         rows.append(
             (
@@ -171,6 +192,7 @@ def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
                 "-" if age_s is None else f"{master.snapshot_index}, {span(age_s)} ago",
                 f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else _short(master),
                 followed[2],
+                "-" if offset_ms is None else ("-" if offset_ms < 0 else "+") + span(abs(offset_ms) / 1_000),
             )
         )
     return rows

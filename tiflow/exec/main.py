@@ -28,6 +28,7 @@ from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Bounds, threads_max
 from tiflow.exec.disk import DiskMonitor
 from tiflow.exec.guardian_client import GuardianClient
+from tiflow.exec.location import location
 from tiflow.ids import new_uid
 from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
@@ -68,7 +69,8 @@ def _run(config: ExecutorConfig) -> int:
         uid = identity(data_dir)
         shutil.rmtree(f"{data_dir}/work", ignore_errors=True)
         kind = sandbox.NONE if config.sandbox.level == "off" else sandbox.best()
-        guardian = GuardianClient.start(lock_fd, _cgroups(config, uid), kind)
+        # with the location: a copy of the data directory must not clear the cgroup of the original
+        guardian = GuardianClient.start(lock_fd, _cgroups(config, f"{uid}-{location(data_dir)}"), kind)
         try:
             settings = _task_settings(config, data_dir)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
@@ -195,6 +197,7 @@ async def _serve(
             labels=labels | config.labels | types.labels(config.job_types),
             capacity=found.resources | config.capacity,
             version=__version__,
+            location=location(data_dir),
         )
         session = Session(executor, config.join, runner, journal, SystemRandom(), tls)
         log.info(

@@ -3,6 +3,8 @@
 The lease lasts one TTL from the time when the acknowledged heartbeat was *sent*. The leader counts from its receipt,
 so it always waits longer than the executor. No task restarts when the stream breaks, as long as a new one is open
 before the lease expires: the executor then sends the placements that it has.
+
+If the executor cannot reach the leader, another master relays the stream until it can again.
 """
 
 import asyncio
@@ -17,6 +19,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow import errors
+from tiflow.clock import SystemClock, proven_offset_ms
 from tiflow.exec import convert, journal, reporter
 from tiflow.exec.agent import Agent
 from tiflow.exec.journal import Journal
@@ -31,6 +34,8 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.25
 CONNECT_S_MAX = 1.0
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
 WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
+PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
+UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
 GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
@@ -70,6 +75,7 @@ class Identity(Struct, frozen=True):
     labels: Mapping[str, str] = {}
     capacity: Mapping[str, int] = {}
     version: str = ""
+    location: str = ""  #: see `tiflow.exec.location`
 
 
 class _Redirect(Exception):
@@ -78,6 +84,10 @@ class _Redirect(Exception):
 
 class _Disconnect(Exception):
     """The stream is useless now: the executor must connect again."""
+
+
+class _Unreachable(_Disconnect):
+    """The master does not answer."""
 
 
 async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
@@ -89,6 +99,11 @@ async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
         state = channel.get_state(try_to_connect=True)
 
 
+def _is_same_place(old: pb.Hello, new: Identity) -> bool:
+    """Whether the start of this executor proves that the old one has exited. Older releases have no location."""
+    return old.location == new.location if old.location else old.address == new.address
+
+
 class Session:
     """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
 
@@ -98,12 +113,16 @@ class Session:
         self._identity = identity
         self._journal = kept
         self._old_journal = journal.read(kept.path)  #: of a previous incarnation whose end was not reported
+        if (author := self._old_journal[0]) is not None and not _is_same_place(author, identity):
+            self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
         self._agent: Agent = runner.agent
         self._rng = rng
         self._tls = tls
         self._masters = list(join)
         self._hint = ""  #: address of the leader according to another master; "": unknown
+        self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
+        self._clock_offset_ms = 0
         self._boot_id = new_uid(self._rng)
         self._incarnation = 0
         self._cluster_id = ""
@@ -135,6 +154,7 @@ class Session:
                 await self._connect(address)
                 failures = 0
             except _Redirect as leader:
+                self._unreachable.pop(address, None)
                 self._hint = str(leader)
                 failures += 1
                 if self._hint and failures == 1:
@@ -142,6 +162,9 @@ class Session:
             except _Disconnect as disconnect:
                 failures += 1
                 self._log_failure(address, str(disconnect), failures)
+                if isinstance(disconnect, _Unreachable):
+                    self._unreachable[address] = now()
+                    turn += self._masters[turn % len(self._masters)] == address  # try another one first
             if not self._closing:
                 await asyncio.sleep(self._backoff_s(failures))
 
@@ -182,17 +205,19 @@ class Session:
 
     # ---- one stream
 
-    async def _connect(self, address: str) -> None:
+    def _open(self, address: str) -> grpc.aio.Channel:
         options = [
             ("grpc.use_local_subchannel_pool", 1),  # avoids gRPC's backoff after earlier failures; ours is shorter
             ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
             ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ]
         try:
-            opened = open_aio_channel(address, self._tls, options)
+            return open_aio_channel(address, self._tls, options)
         except errors.InvalidArgument as error:
             raise _Disconnect(str(error)) from None
-        async with opened as channel:
+
+    async def _connect(self, address: str) -> None:
+        async with self._open(address) as channel:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     await _connected_or_failed(channel)
@@ -202,11 +227,11 @@ class Session:
                 finally:
                     stream.cancel()
             except TimeoutError:
-                raise _Disconnect("no connection") from None
+                raise _Unreachable("no connection") from None
             except grpc.aio.AioRpcError as error:
-                raise _Disconnect(await self._explain(address, error.code().name, error.details() or "")) from None
+                raise _Unreachable(await self._explain(address, error.code().name, error.details() or "")) from None
             except asyncio.InvalidStateError:  # what grpc.aio raises for a write to a call that has ended
-                raise _Disconnect("the stream has ended") from None
+                raise _Unreachable("the stream has ended") from None
 
     async def _explain(self, address: str, code: str, details: str) -> str:
         """Return why the connection failed. The same error details are examined only once."""
@@ -220,6 +245,7 @@ class Session:
         self, address: str, stream: _Stream, hello: pb.Hello, batches: list[pb.Events]
     ) -> None:
         """Send the journal of a previous incarnation, before registering a new one ends its unreported tasks."""
+        hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
             await stream.write(message)
         async with asyncio.timeout(WELCOME_S_MAX):
@@ -247,6 +273,9 @@ class Session:
         self._welcome(address, welcome)
         receiving = asyncio.create_task(self._receive(stream))
         tasks = [receiving, asyncio.create_task(self._send(stream)), asyncio.create_task(self._watch_leader())]
+        if welcome.relayed_from:
+            log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
+            tasks.append(asyncio.create_task(self._leave_relay(welcome.relayed_from)))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -274,6 +303,8 @@ class Session:
             held=self._agent.held(),
             cluster_id=self._cluster_id,
             draining=self._agent.draining,
+            location=identity.location,
+            unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )
 
     def _last_hello(self) -> pb.Hello:
@@ -307,6 +338,8 @@ class Session:
             log.info("executor_registered", address=address, incarnation=welcome.incarnation)
         self._refused_since = None
         self._logged.clear()
+        if not welcome.relayed_from:
+            self._unreachable.clear()
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
         self._ttl_s = welcome.ttl_ms / 1_000
@@ -381,6 +414,7 @@ class Session:
         self._seq += 1
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
+        beat.clock_offset_ms = self._clock_offset_ms
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:
@@ -389,7 +423,19 @@ class Session:
         while now() - self._received_at <= silence_s_max:  # noqa: ASYNC110  there is no event to wait for
             await asyncio.sleep(self._keepalive_s)
         self._hint = ""
-        raise _Disconnect("the leader does not respond")
+        raise _Unreachable("the leader does not respond")
+
+    async def _leave_relay(self, leader: str) -> None:
+        """End a relayed stream as soon as the leader can be reached."""
+        while True:
+            await asyncio.sleep(PROBE_S)
+            self._unreachable[leader] = now()
+            async with self._open(leader) as channel:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(CONNECT_S_MAX):
+                        await _connected_or_failed(channel)
+                if channel.get_state() is grpc.ChannelConnectivity.READY:
+                    raise _Redirect(leader)
 
     # ---- messages of the leader
 
@@ -411,6 +457,7 @@ class Session:
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
                     self._runner.do(self._agent.grant(sent + self._ttl_s, now()))
+                    self._compare_clock(message.lease_grant.wall_ms, sent)
             case "assignments":
                 self._check_term(message.assignments.term)
                 self._assign(message.assignments.assignments)
@@ -448,6 +495,11 @@ class Session:
                 self._refused(message.refused)
             case "welcome" | None:
                 raise _Disconnect("unexpected message")
+
+    def _compare_clock(self, leader_ms: int, sent: float) -> None:
+        """`leader_ms` is the leader's clock at some time since `sent`; 0: an older release does not send it."""
+        ahead_ms = SystemClock().now_ms() - leader_ms if leader_ms else 0
+        self._clock_offset_ms = proven_offset_ms(ahead_ms - (now() - sent) * 1_000, ahead_ms)
 
     def _assign(self, messages: Iterable[pb.Assignment]) -> None:
         assignments = []

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
+from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
@@ -48,6 +49,7 @@ from tiflow.spec.views import (
 
 PEER_TIMEOUT_S = 1.0
 TIMES_MAX = 100
+CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
 
 
 class ClusterService:
@@ -67,6 +69,7 @@ class ClusterService:
         http_address: str,
         channels: Channels,
         difference: Callable[[], Difference | None],
+        clocks: Clocks,
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -78,6 +81,7 @@ class ClusterService:
         self._http_address = http_address
         self._channels = channels
         self._difference = difference
+        self._clocks = clocks
 
     # ---- schedules
 
@@ -138,7 +142,8 @@ class ClusterService:
         except Unavailable as error:
             raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
         job_id = run_id(name, request.token_at_ms)
-        command = TriggerSchedule(name, job_id, request.token, request.token_at_ms, items, caller.name)
+        token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
+        command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
         job = await self._proposer.propose(command)
         leader.wake()
         return self._jobs.submitted_info(job)
@@ -199,12 +204,16 @@ class ClusterService:
 
     def _own_status(self) -> MasterInfo:
         difference = self._difference()
+        executors = sorted(self._jobs.executor_clocks_ms().items(), key=lambda item: -abs(item[1]))
         return _master_info(
             self._raft.status(),
             name=self._name,
             http_address=self._http_address,
             differs="" if difference is None else str(difference),
             marks=tuple((mark.revision, mark.digest) for mark in self._jobs.state.marks),
+            clock_at_ms=self._clocks.own.now_ms(),
+            master_clocks_ms=self._clocks.offsets_ms(),
+            executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
         )
 
     async def ask_status(self, member: Member) -> MasterInfo:

@@ -66,7 +66,7 @@ class FrameworkService:
 
     async def continue_job(self, request: api.ContinueJob, caller: Caller) -> JobInfo:
         spec, current = self._jobs.with_retry_policy(request.spec), await self._jobs.read()
-        command = SubmitJob(spec, request.token, request.token_at_ms, caller.name)
+        command = SubmitJob(spec, request.token, self._proposer.log_time_ms(request.token_at_ms), caller.name)
         if spec.id in current.jobs:  # a repeated request, or the id is taken
             return await self._submit(replace(command, from_uid=current.jobs[spec.id].from_uid), caller)
         state, old = await self._jobs.find(current, request.from_id)

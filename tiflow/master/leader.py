@@ -12,6 +12,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import (
+    AlreadyExists,
     FailedPrecondition,
     Internal,
     NoSpace,
@@ -25,6 +26,7 @@ from tiflow.master.archive import Archive
 from tiflow.master.clients import Clients
 from tiflow.master.events import task_event
 from tiflow.master.faults import Faults
+from tiflow.master.firing import Firing
 from tiflow.master.items import ItemReader
 from tiflow.master.leases import Leases
 from tiflow.master.members import MemberTracker
@@ -32,7 +34,6 @@ from tiflow.master.orders import Orders, interruption
 from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
-from tiflow.master.schedules import due_fires, next_fire_in_ms
 from tiflow.master.session import Session, key_of, revoked_tasks
 from tiflow.master.waits import Waits
 from tiflow.raft.node import RaftNode
@@ -44,7 +45,6 @@ from tiflow.sched.commands import (
     CloseGroups,
     ExpireExecutor,
     ExpireJob,
-    FireSchedule,
     MarkState,
     RegisterExecutor,
     SetFormat,
@@ -53,22 +53,24 @@ from tiflow.sched.commands import (
     TaskEvents,
 )
 from tiflow.sched.duties import due, next_due_ms, recalled
+from tiflow.sched.executors import copy_error
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Executor
 from tiflow.sched.state import State
-from tiflow.spec.model import ERROR_CHARS_MAX, JobSpec
 
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
 MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
+SILENT_S = 3.0  #: an executor without a heartbeat for so long may be dead, although its lease has not expired
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
 
-READ_ITEMS_TIMEOUT_S = 30.0  #: time after which reading the items of a scheduled run fails, in seconds
-READ_ITEMS_PAUSE_S = 1.0
-
 log = structlog.get_logger()
+
+
+class LeaseNotEnded(Unavailable):
+    """Another executor has this name or uid. It may be dead, so the new one should keep trying."""
 
 
 class Leader:
@@ -88,6 +90,7 @@ class Leader:
         archive: Archive,
         channels: Channels,
         paused: Callable[[], bool] = lambda: False,
+        trusts_clock: Callable[[], bool] = lambda: True,
     ) -> None:
         self.term = term
         self.sessions: dict[str, Session] = {}
@@ -114,7 +117,7 @@ class Leader:
         )
         self.members = MemberTracker(term, machine, self.sessions, self._faults.fail_job)
         self.items = ItemReader(machine, self.sessions, channels)
-        self._reading: set[str] = set()  #: names of due schedules whose items are being read
+        self._firing = Firing(machine, proposer, self.items, trusts_clock, self._spawn, self.wake)
 
     def wake(self) -> None:
         """Wake up the loop because there may be work."""
@@ -170,7 +173,7 @@ class Leader:
                     await self._propose_duty(command)
                 except Internal as error:  # the next round retries it; continue with the others
                     log.error("command_failed", command=command, reason=str(error))
-            await self._fire_schedules()
+            await self._firing.fire_due()
             await self._raise_format(state.format)
             await self._set_limits(state)
             await self._mark_state(loop.time())
@@ -180,45 +183,6 @@ class Leader:
                 await asyncio.sleep(0)
             else:
                 await self._wait_for_work(loop)
-
-    async def _fire_schedules(self) -> None:
-        """Fire due schedules in one log entry, except those whose items must be read first."""
-        state, ready = self._machine.state, []
-        for command in due_fires(state, self._proposer.wall_ms(), self._reading):
-            spec = state.schedules[command.name].spec
-            if command.job_id and any(group.items_from for group in spec.groups):
-                self._reading.add(command.name)
-                self._spawn(self._read_and_fire(command, spec))
-            else:
-                ready.append(self._fire(command))
-        await asyncio.gather(*ready)
-
-    async def _fire(self, command: FireSchedule) -> None:
-        job = await self._proposer.propose_internal(command)
-        if job is not None:
-            log.info("schedule_started", schedule=command.name, job=job.id)
-
-    async def _read_and_fire(self, command: FireSchedule, spec: JobSpec) -> None:
-        """Read the items of a schedule and fire it. After READ_ITEMS_TIMEOUT_S the schedule records the error
-        instead. A new leader starts over."""
-        loop = asyncio.get_running_loop()
-        give_up_s = loop.time() + READ_ITEMS_TIMEOUT_S
-        try:
-            while True:
-                try:
-                    command = replace(command, items=await self.items.read(spec))
-                    break
-                except (Unavailable, Rejected) as error:
-                    if loop.time() >= give_up_s:
-                        command = replace(command, failure=str(error)[:ERROR_CHARS_MAX])
-                        break
-                await asyncio.sleep(READ_ITEMS_PAUSE_S)
-            await self._fire(command)
-        except TiflowError as error:
-            log.info("schedule_delayed", schedule=command.name, reason=str(error))
-        finally:
-            self._reading.discard(command.name)
-            self.wake()
 
     async def _raise_format(self, format: int) -> None:
         """Enable new commands once the last master of a rolling upgrade understands them."""
@@ -248,7 +212,7 @@ class Leader:
         now_ms = self._proposer.now_ms()
         if (due_ms := next_due_ms(self._machine.state, now_ms)) is not None:
             waits.append((due_ms - now_ms) / 1_000)
-        if (fire_ms := next_fire_in_ms(self._machine.state, self._proposer.wall_ms(), self._reading)) is not None:
+        if (fire_ms := self._firing.next_in_ms()) is not None:
             waits.append(fire_ms / 1_000)
         if (delay_ms := self._placement_delay_ms(now_ms)) > 0:
             waits.append(delay_ms / 1_000)
@@ -321,8 +285,12 @@ class Leader:
 
     # ---- sessions
 
-    async def open_session(self, hello: pb.Hello) -> Session:
+    async def open_session(self, hello: pb.Hello, caller: str = "", relay: str = "") -> Session:
         """Admit an executor: register it or resume its incarnation, and queue all messages that it needs.
+
+        Args:
+            caller: Identity of the executor; see `rpc.callers`.
+            relay: Name of the master that relays the session; "": none.
 
         Raises:
             Rejected: The executor is not admitted, for example because its name is taken.
@@ -351,11 +319,14 @@ class Leader:
             self._leases.grant(executor.uid, executor.incarnation, asyncio.get_running_loop().time())
         if (old := self.sessions.pop(hello.uid, None)) is not None:
             old.close()
-        session = Session(executor.uid, executor.incarnation, self.term)
-        session.draining = hello.draining
+        session = Session(executor.uid, executor.incarnation, self.term, executor.name)
+        session.draining, session.relay = hello.draining, relay
         self.sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
-        log.info("session_opened", executor=executor.name, incarnation=executor.incarnation, held=len(hello.held))
+        origin = {"caller": caller} | ({"relay": relay} if relay else {})
+        log.info(
+            "session_opened", executor=executor.name, incarnation=executor.incarnation, held=len(hello.held), **origin
+        )
         self.wake()
         return session
 
@@ -378,6 +349,7 @@ class Leader:
         return session
 
     async def _register(self, hello: pb.Hello) -> Executor:
+        state = self._machine.state
         command = RegisterExecutor(
             uid=hello.uid,
             boot_id=hello.boot_id,
@@ -387,8 +359,19 @@ class Leader:
             labels=dict(sorted(hello.labels.items())),
             version=hello.version,
             capacity=dict(sorted(hello.capacity.items())),
+            location=hello.location if state.format > 1 else "",
         )
-        executor = await self._proposer.propose_internal(command)
+        old = state.executors.get(hello.uid)
+        try:
+            # also without locations, which older releases lack; and the attempts of a copy stay out of the log
+            if old is not None and old.alive and old.address != hello.address:
+                raise copy_error(old, command)
+            executor = await self._proposer.propose_internal(command)
+        except AlreadyExists as error:
+            holder = self.sessions.get(state.names.get(hello.name, hello.uid))
+            if holder is None or asyncio.get_running_loop().time() - holder.beat_at_s > SILENT_S:
+                raise LeaseNotEnded(f"waiting for the end of an old lease: {error}") from None
+            raise
         assert isinstance(executor, Executor)
         return executor
 
@@ -432,8 +415,7 @@ class Leader:
                 return
             kind = message.WhichOneof("body")
             if kind == "heartbeat":
-                session.unhealthy = message.heartbeat.unhealthy[:ERROR_CHARS_MAX]
-                session.stuck = message.heartbeat.stuck[:ERROR_CHARS_MAX]
+                session.take_heartbeat(message.heartbeat, loop.time())
                 if self._leases.grant(session.executor_uid, session.incarnation, loop.time()):
                     self._grants.append((session, message.heartbeat.seq))
                     self._grants_wait.set()
@@ -560,8 +542,9 @@ class Leader:
             self._grants_wait.clear()
             grants, self._grants = self._grants, []
             await self._raft.barrier()
+            wall_ms = self._proposer.wall_ms()
             for session, seq in grants:
-                session.send(pb.LeaderMessage(lease_grant=pb.LeaseGrant(seq=seq, term=self.term)))
+                session.send(pb.LeaderMessage(lease_grant=pb.LeaseGrant(seq=seq, term=self.term, wall_ms=wall_ms)))
 
 
 def _wrong_cluster(own: str, other: str) -> str:

@@ -18,12 +18,14 @@ from tiflow.clock import SystemClock
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.archive import Archive
+from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
 from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.proposer import Proposer
+from tiflow.master.relay import Relay
 from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.service import Service
@@ -77,11 +79,12 @@ class _Master:
         self.members = _members(config)
         self.tls = _tls(config)
         self.raft = RaftNode(_raft_config(config, self.members), self.machine, security=self.tls)
-        self.clock = SystemClock()
+        self.channels = Channels(self.tls)
+        others = [member.address for member in self.members if member.address != config.advertise_addr]
+        self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
         self.name = _raft_config(config, self.members).name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
-        self.channels = Channels(self.tls)
         self.lag = _LoopLag()
         self.archive: Archive | None = None
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
@@ -113,7 +116,7 @@ class _Master:
             web = await stack.enter_async_context(self._serve_web(listener))
             stack.push_async_callback(self._transfer_leadership)
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.lag.measure())]
-            background.append(asyncio.create_task(self.comparison.run()))
+            background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
             stack.push_async_callback(_cancel, *background)
             # objects made at startup live until the process ends: exclude them from garbage collection
             gc.collect()
@@ -187,6 +190,7 @@ class _Master:
                 archive=archive,
                 channels=self.channels,
                 paused=lambda: self.comparison.undecided,
+                trusts_clock=self.clock.is_trusted,
             )
             self.service.set_leader(leader, archive)
             archiving = asyncio.create_task(archive.run())
@@ -234,6 +238,7 @@ class _Master:
             http_address=self.config.http_addr,
             channels=self.channels,
             difference=lambda: self.comparison.difference,
+            clocks=self.clock,
         )
         others = [member for member in self.members if member.address != self.config.advertise_addr]
         self.comparison = Comparison(self.raft, self.machine, others, cluster.ask_status, self.channels)
@@ -242,7 +247,8 @@ class _Master:
         self.raft.add_to_server(server)
         callers = Callers(self.tls, [member.address for member in self.members])
         server.add_generic_rpc_handlers((ClientServer(api, callers),))
-        rpc.add_SessionsServicer_to_server(SessionServer(self.service), server)
+        relay = Relay(self.config.name, self.raft, self.channels)
+        rpc.add_SessionsServicer_to_server(SessionServer(self.service, relay, callers), server)
         return server
 
     @contextlib.asynccontextmanager
@@ -272,6 +278,7 @@ class _Master:
             self.service.samples,
             members,
             lambda: self.comparison.difference is not None,
+            lambda: {"master": self.clock.offsets_ms(), "executor": self.service.executor_clocks_ms()},
         )
         server = WebServer(app, self.tls)
         serving = asyncio.create_task(server.serve(sockets=[listener]))

@@ -64,6 +64,10 @@ class Proposer:
         """Return the log time on the leader; 0 before the first term of this process."""
         return self._time.now_ms(asyncio.get_running_loop().time()) if self._time else 0
 
+    def log_time_ms(self, wall_at_ms: Millis) -> Millis:
+        """Convert a time of the wall clock. Log time never goes back, so it stays ahead of corrected clocks."""
+        return max(1, wall_at_ms + self.now_ms() - self.wall_ms())
+
     def wall_ms(self) -> Millis:
         """Return the time of this master's wall clock, which its entries contain."""
         return self._clock.now_ms()

@@ -3,8 +3,9 @@
 from collections.abc import Collection, Iterable
 
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.sched.commands import FireSchedule
+from tiflow.sched.commands import FireSchedule, RewindSchedule
 from tiflow.sched.model import Schedule, job_state
+from tiflow.sched.schedules import first_unhandled
 from tiflow.sched.state import State
 from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id
 from tiflow.spec.model import Millis
@@ -16,8 +17,7 @@ FIRES_MAX = 100  #: maximum number of schedules that fire in one log entry
 
 def due_fires(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> list[FireSchedule]:
     """Return the commands for schedules that are due by the leader's wall clock, except those in `exclude`. This
-    function is pure. If a clock was ahead and is corrected, a schedule waits until the clock has caught up, so that
-    no run time is handled twice."""
+    function is pure."""
     due: list[FireSchedule] = []
     for at_ms, name in state.fires:
         if at_ms > wall_ms or len(due) == FIRES_MAX:
@@ -25,6 +25,17 @@ def due_fires(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> l
         if name not in exclude:
             due.append(_fire(state.schedules[name], wall_ms))
     return due
+
+
+def rewind(schedule: Schedule, wall_ms: Millis) -> RewindSchedule | None:
+    """Return the command for a schedule that has skipped times which are still to come; None: it has not."""
+    if schedule.paused or schedule.next_at_ms <= wall_ms or not schedule.handled_ms:
+        return None
+    try:
+        next_ms = first_unhandled(schedule, next_fire_ms(schedule.cron, schedule.timezone, wall_ms))
+    except InvalidArgument:  # see `_fire`
+        return None
+    return RewindSchedule(schedule.name, schedule.next_at_ms, next_ms) if next_ms < schedule.next_at_ms else None
 
 
 def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()) -> Millis | None:

@@ -8,6 +8,8 @@ import grpc
 
 from tiflow import __version__
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
+from tiflow.master.leader import LeaseNotEnded
+from tiflow.master.relay import Relay
 from tiflow.master.requests import Api, Caller
 from tiflow.master.service import Service
 from tiflow.rpc import channel, status
@@ -16,6 +18,7 @@ from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE
 from tiflow.rpc.callers import Callers, was_forwarded
 
+UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
     *channel.SERVER_OPTIONS,
     ("grpc.max_receive_message_length", 32 << 20),  # for Raft's batches; the client API has its own limit
@@ -67,25 +70,32 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
 
 class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
-    """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it."""
+    """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
+    for those that cannot reach it."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, relay: Relay, callers: Callers) -> None:
         self._service = service
+        self._relay = relay
+        self._callers = callers
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
         first = await anext(messages, None)
         if first is None or first.WhichOneof("body") != "hello":
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
+        caller = self._callers.name(context)
         try:
             leader = self._service.leader
-            session = await leader.open_session(first.hello)
-        except Rejected as error:
+            session = await leader.open_session(first.hello, caller, self._callers.forwarder(context))
+        except (Rejected, LeaseNotEnded) as error:
             await context.write(pb.LeaderMessage(refused=pb.Refused(code=error.code, reason=str(error))))
             return
         except TiflowError as error:
             address = error.leader if isinstance(error, NotLeader) else None
-            await context.write(pb.LeaderMessage(redirect=pb.Redirect(leader=address or "")))
+            if address and address in first.hello.unreachable[:UNREACHABLE_MAX] and not was_forwarded(context):
+                await self._relay.run(address, caller, first, messages, context)
+            else:
+                await context.write(pb.LeaderMessage(redirect=pb.Redirect(leader=address or "")))
             return
         reader = asyncio.create_task(leader.read_session(session, messages))
         reader.add_done_callback(lambda _: session.close())

@@ -72,7 +72,8 @@ class Service(StateReader):
         spec = self.with_retry_policy(request.spec)
         if request.waiter is not None:
             spec = leader.waits.inherit_priority(self.state, request.waiter, spec)
-        command = admit(self.state, SubmitJob(spec, request.token, request.token_at_ms, caller.name))
+        token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
+        command = admit(self.state, SubmitJob(spec, request.token, token_at_ms, caller.name))
         # finish even if the caller disconnects: the lease of the job's client must begin
         return await asyncio.shield(self._submit(leader, command))
 

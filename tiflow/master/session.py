@@ -6,16 +6,18 @@ from typing import TypeAlias
 
 import structlog
 
+from tiflow.clock import OFFSET_MS_MAX
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Placement
 from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
-from tiflow.spec.model import Call
+from tiflow.spec.model import ERROR_CHARS_MAX, Call
 
 Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pickled functions
 
 OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
+CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 TASK_US_WEIGHT = 0.3  #: weight of the newest batch in the moving average of task times
 BACKLOG_US = 100_000  #: work in the backlog of each slot, so that no slot idles during a round trip, in microseconds
 
@@ -26,7 +28,8 @@ class Session:
     """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
     begins with the complete state (`Hello`)."""
 
-    def __init__(self, executor_uid: str, incarnation: int, term: int) -> None:
+    def __init__(self, executor_uid: str, incarnation: int, term: int, name: str = "") -> None:
+        self.name = name
         self.executor_uid = executor_uid
         self.incarnation = incarnation
         self.term = term
@@ -34,11 +37,15 @@ class Session:
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.stuck = ""  #: processes that cannot be killed; "": none
+        self.relay = ""  #: name of the master that relays the session; "": none
+        self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
+        self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.jobs: set[int] = set()  #: uids of unfinished jobs whose tasks were sent to this executor
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
         self._outbox: list[pb.LeaderMessage] = []
         self._unsent_bytes = 0
+        self._warn_at_s = float("-inf")
         self._ready = asyncio.Event()
         self.can_propose = asyncio.Event()  #: cleared while a batch of events waits for free disk space
         self.can_propose.set()
@@ -47,6 +54,14 @@ class Session:
     def congested(self) -> bool:
         """Whether the executor reads so slowly that it should get only necessary messages."""
         return self._unsent_bytes > UNSENT_BYTES_MAX
+
+    def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
+        """Record what a heartbeat says about the executor."""
+        self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
+        self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
+        if abs(self.clock_offset_ms) > OFFSET_MS_MAX and now_s >= self._warn_at_s:
+            self._warn_at_s = now_s + CLOCK_WARNING_S
+            log.warning("clock_differs", executor=self.name, offset_ms=self.clock_offset_ms)
 
     def matches(self, placed: Iterable[int], held: Iterable[int]) -> bool:
         """Whether the placements in the state and those that the executor reports are the same. A difference counts

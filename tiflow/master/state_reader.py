@@ -56,6 +56,11 @@ class StateReader:
         """An event that is set when an entry has been applied or the leader has changed."""
         return self._changed
 
+    def executor_clocks_ms(self) -> dict[str, int]:
+        """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
+        sessions = self._leader.sessions if self._leader is not None else {}
+        return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
+
     async def read(self) -> State:
         """Return a state that is no older than the call. Raises NotLeader, Unavailable."""
         _ = self.leader

@@ -212,6 +212,8 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
         failures=failures.count if failures is not None else 0,
         failure=failures.reason if failures is not None else "",
         excluded_ms=state.excluded_ms(executor, now_ms),
+        clock_offset_ms=session.clock_offset_ms if session is not None else 0,
+        relay=session.relay if session is not None else "",
     )
 
 

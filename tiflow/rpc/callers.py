@@ -40,6 +40,10 @@ class Callers:
         sent = _printable(_metadata(context).get(USER, b"")) if self._accepts_sent_name(context) else ""
         return sent or _common_name(context) or _printable(_host(context.peer()))
 
+    def forwarder(self, context: Any) -> str:
+        """Return the name of the master that has forwarded a call; "" if none has."""
+        return _printable(_metadata(context).get(FORWARDED, "")) if self._accepts_sent_name(context) else ""
+
     def _accepts_sent_name(self, context: Any) -> bool:
         if self._tls is None:
             return True

@@ -65,6 +65,10 @@ class Channels:
         """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""
         return rpc.ExecutorStub(self._channel(address))
 
+    def session(self, address: str, messages: AsyncIterator[Any], metadata: Metadata) -> Any:
+        """Open the session of an executor with a master. Return the call, which yields the answers."""
+        return rpc.SessionsStub(self._channel(address)).Session(messages, metadata=metadata)
+
     async def why(self, address: str, error: grpc.aio.AioRpcError) -> str:
         """Explain in one line why a call failed."""
         details = str(error.details() or error.code().name)

@@ -22,6 +22,8 @@ def register_executor(draft: Draft, command: RegisterExecutor) -> Executor:
     old = state.executors.get(command.uid)
     if old is not None and old.alive and old.boot_id == command.boot_id:
         return old
+    if old is not None and old.alive and command.location and old.location not in ("", command.location):
+        raise copy_error(old, command)
     holder = state.names.get(command.name)
     if holder not in (None, command.uid):
         raise AlreadyExists(
@@ -47,9 +49,18 @@ def register_executor(draft: Draft, command: RegisterExecutor) -> Executor:
         mod_revision=state.revision,
         boot_id=command.boot_id,
         capacity=command.capacity,
+        location=command.location,
     )
     draft.executors[executor.uid] = executor
     return executor
+
+
+def copy_error(alive: Executor, command: RegisterExecutor) -> AlreadyExists:
+    """Return the refusal of an executor that has the uid of another one."""
+    return AlreadyExists(
+        f"the executor at {command.address} has the data directory of executor {alive.name}, or a copy of it, which "
+        f"is alive at {alive.address}; stop one of them, or start this one with an empty data directory"
+    )
 
 
 def expire_executor(draft: Draft, command: ExpireExecutor) -> int:

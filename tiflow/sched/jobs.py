@@ -45,7 +45,9 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
     if state.now_ms - token_at_ms > limits.submit_window_ms:
         # a job with this token may have run and been deleted: it must not run twice
         hours = limits.submit_window_ms // 3_600_000
-        raise FailedPrecondition(f"job {spec.id}: its token is older than {hours} h; submit it with a new token")
+        raise FailedPrecondition(
+            f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
+        )
     if len(state.jobs) >= limits.jobs_max:
         raise ResourceExhausted(f"at most {limits.jobs_max} jobs can exist; delete some that have ended")
     check_specs(state, f"job {spec.id}", spec_bytes)

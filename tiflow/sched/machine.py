@@ -40,6 +40,7 @@ from tiflow.sched.commands import (
     RestoreJob,
     ResumeJob,
     RetryTasks,
+    RewindSchedule,
     SetFormat,
     SetLimits,
     SetProject,
@@ -76,6 +77,7 @@ from tiflow.sched.schedules import (
     fire_schedule,
     pause_schedule,
     put_schedule,
+    rewind_schedule,
     trigger_schedule,
 )
 from tiflow.sched.settle import settle
@@ -231,4 +233,5 @@ HANDLERS: dict[type, Handler] = {
     AskOnce: ask_once,
     RetryTasks: retry_tasks,
     UpdateJob: update_job,
+    RewindSchedule: rewind_schedule,
 }

@@ -32,6 +32,8 @@ def prunable(
     for uid in state.finished:
         job = state.jobs[state.job_ids[uid]]
         kept = wall_ms - job.ended_at_ms < retention_ms and len(jobs) >= excess
+        if kept and job.ended_at_ms > wall_ms:  # by a clock that was ahead; it must not hold up later jobs
+            continue
         if kept or job.mod_revision > persisted or len(jobs) == PRUNE_MAX:
             break
         if uid not in without:
@@ -55,7 +57,8 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
         if job is None or job.mod_revision != mod_revision or mod_revision > draft.persisted:
             continue
         status = job_state(job, state.groups_of(job))
-        recent = state.now_ms - job.submitted_at_ms <= window_ms
+        # format 1 compared log time with the wall clock
+        recent = (state.wall_ms if state.format > 1 else state.now_ms) - job.submitted_at_ms <= window_ms
         if status not in JOB_TERMINAL or (recent and len(state.pruned) + notes >= limits.pruned_max):
             continue
         note = Pruned(job.token, job.id, job.uid, state.now_ms, str(status)) if recent and job.token else None

@@ -7,12 +7,21 @@ time that the schedule waits for, so each time is handled once, even if the lead
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
-from tiflow.sched.commands import DeleteSchedule, FireSchedule, PauseSchedule, PutSchedule, TriggerSchedule
+from tiflow.sched.commands import (
+    DeleteSchedule,
+    FireSchedule,
+    PauseSchedule,
+    PutSchedule,
+    RewindSchedule,
+    TriggerSchedule,
+)
 from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import cancel, check_specs, start_job
 from tiflow.sched.model import Job, Pruned, Schedule
 from tiflow.sched.state import State
-from tiflow.spec.model import JobSpec
+from tiflow.spec.model import JobSpec, Millis
+
+PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -41,6 +50,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         paused=command.paused,
         mod_revision=state.revision,
         spec_bytes=command.spec_bytes,
+        handled_ms=((0, 0),),
     )
     draft.schedules[command.name] = schedule
     return schedule
@@ -54,7 +64,7 @@ def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
     """Pause or resume a schedule, and return it."""
     schedule = _find(draft.state, command.name)
     if schedule.paused is not command.paused:
-        schedule = replace(schedule, paused=command.paused, next_at_ms=command.next_at_ms)
+        schedule = replace(schedule, paused=command.paused, next_at_ms=first_unhandled(schedule, command.next_at_ms))
         draft.schedules[schedule.name] = schedule
     return schedule
 
@@ -84,9 +94,45 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
     if 0 < command.next_at_ms <= command.at_ms:
         return None
     job, note = _run(draft, schedule, command)
-    schedule = replace(schedule, last_at_ms=command.at_ms, next_at_ms=command.next_at_ms, note=note)
+    schedule = replace(
+        schedule,
+        last_at_ms=command.at_ms,
+        next_at_ms=first_unhandled(schedule, command.next_at_ms),
+        note=note,
+        handled_ms=_handled_after(schedule, command),
+    )
     draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
     return job
+
+
+def rewind_schedule(draft: Draft, command: RewindSchedule) -> bool:
+    """Continue a schedule at an earlier time. Return whether it has changed."""
+    schedule = draft.state.schedules.get(command.name)
+    if schedule is None or schedule.next_at_ms != command.due_at_ms:
+        return False
+    draft.schedules[schedule.name] = replace(schedule, next_at_ms=first_unhandled(schedule, command.next_at_ms))
+    return True
+
+
+def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
+    """Return the first time of the schedule from `at_ms` on that has not had its run; 0 for 0."""
+    for start_ms, stop_ms in schedule.handled_ms if at_ms else ():
+        if start_ms <= at_ms < stop_ms:
+            at_ms = stop_ms
+    return at_ms
+
+
+def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
+    new = [(command.at_ms, command.next_at_ms or command.at_ms + 1)] if command.job_id else []
+    periods: list[tuple[Millis, Millis]] = []
+    for start_ms, stop_ms in sorted([*(schedule.handled_ms or [(0, command.due_at_ms)]), *new]):
+        if periods and start_ms <= periods[-1][1]:
+            periods[-1] = (periods[-1][0], max(periods[-1][1], stop_ms))
+        else:
+            periods.append((start_ms, stop_ms))
+    if len(periods) > PERIODS_MAX:  # the oldest gap can no longer run
+        periods[:2] = [(periods[0][0], periods[1][1])]
+    return tuple(periods)
 
 
 def active_runs(state: State, schedule: Schedule) -> list[Job]:
@@ -99,6 +145,8 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
     live = active_runs(draft.state, schedule)
     if not command.job_id:
         return None, "missed: there was no leader at that time"
+    if first_unhandled(schedule, command.at_ms) != command.at_ms:
+        return None, "skipped: it ran early, while a clock was ahead"
     if live and schedule.overlap == "skip":
         return None, f"skipped: {live[-1].id} has not ended"
     if len(live) >= draft.state.limits.schedule_runs_max:

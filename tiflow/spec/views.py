@@ -319,6 +319,8 @@ class ExecutorInfo(Struct, frozen=True):
     failure: str = ""  #: reason of the latest failure; "" if there was none
     #: time for which the executor gets no more tasks because of repeated failures; 0 if it is not excluded
     excluded_ms: Millis = 0
+    clock_offset_ms: int = 0  #: how far its clock is ahead of the leader's
+    relay: str = ""  #: name of the master that relays its session, because it cannot reach the leader; "" if it can
 
 
 class PeerInfo(Struct, frozen=True):
@@ -359,6 +361,9 @@ class MasterInfo(Struct, frozen=True):
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no commands
     differs: str = ""  #: how the state differs from that of the other masters; "" if it does not
     marks: tuple[tuple[int, int], ...] = ()  #: (revision, digest of the state), oldest first, for comparing masters
+    clock_at_ms: Millis = 0  #: its wall clock when it answered
+    master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
+    executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
 
     @property
     def reachable(self) -> bool:

@@ -123,6 +123,21 @@ class MasterMetrics(Collector):
         yield CounterMetricFamily("tiflow_jobs_pruned", "Jobs that are only in the database", pruned)
 
 
+class ClockMetrics(Collector):
+    """Clock differences. `offsets_ms` returns them by kind of process and by name."""
+
+    def __init__(self, offsets_ms: Callable[[], dict[str, dict[str, int]]]) -> None:
+        self._offsets_ms = offsets_ms
+
+    def collect(self) -> Iterable[Metric]:
+        text = "How far the clock of another process is ahead of this master's"
+        family = GaugeMetricFamily("tiflow_clock_offset_seconds", text, labels=["kind", "peer"])
+        for kind, offsets in self._offsets_ms().items():
+            for name, offset_ms in offsets.items():
+                family.add_metric([kind, name], offset_ms / 1_000)
+        yield family
+
+
 def build(
     state: Callable[[], State],
     node: Callable[[], NodeStatus],
@@ -131,10 +146,12 @@ def build(
     samples: Callable[[], Iterable[tuple[str, str, pb.Sample]]],
     members: MemberRoutes,
     differs: Callable[[], bool] = lambda: False,
+    clocks: Callable[[], dict[str, dict[str, int]]] = dict,
 ) -> Starlette:
     """Return the ASGI application of a master."""
     registry = CollectorRegistry()
     registry.register(MasterMetrics(state, node, lag, metadata, samples, differs))
+    registry.register(ClockMetrics(clocks))
 
     async def healthz(_: Request) -> Response:
         return PlainTextResponse("ok\n")

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.schedules import FIRES_MAX, MISSED_AFTER_MS, due_fires, next_fire_in_ms
-from tiflow.sched.commands import FireSchedule, PauseSchedule, PutSchedule
+from tiflow.master.schedules import FIRES_MAX, MISSED_AFTER_MS, due_fires, next_fire_in_ms, rewind
+from tiflow.sched.commands import FORMAT, FireSchedule, PauseSchedule, PutSchedule, SetFormat
 from tiflow.spec.cron import fire_times, next_fire_ms, run_id
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -150,3 +150,20 @@ def test_a_paused_schedule_is_never_due(cluster):
 
     assert due_fires(cluster.state, cluster.now_ms) == []
     assert next_fire_in_ms(cluster.state, cluster.now_ms) is None
+
+
+@given(wrong_by=st.lists(st.integers(-30, 30), max_size=15), missed=st.sampled_from(["skip", "run-once"]))
+@settings(deadline=None)
+def test_after_any_wrong_clocks_each_coming_time_runs_and_none_runs_twice(wrong_by: list[int], missed: str):
+    cluster, started = Cluster(), []
+    cluster.apply(SetFormat(FORMAT))
+    for minute, minutes in enumerate([*wrong_by, *[0] * 50]):
+        cluster.now_ms = NOON_MS + (minute + minutes) * 60_000 + 1_000
+        if not minute:
+            put(cluster, cron="* * * * *", missed=missed, overlap="replace", keep=1)
+        if (command := rewind(cluster.state.schedules["s"], cluster.now_ms)) is not None:
+            cluster.apply(command)
+        started += fire_due(cluster)
+
+    assert len(started) == len(set(started))
+    assert set(started) >= {run_id("s", NOON_MS + (len(wrong_by) + minute) * 60_000) for minute in range(1, 50)}

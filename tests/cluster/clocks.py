@@ -1,0 +1,24 @@
+"""Wrong wall clocks for the processes of a cluster."""
+
+from pathlib import Path
+
+_PATCH = """
+import pathlib, time
+file, real = pathlib.Path({file!r}), time.time_ns
+time.time_ns = lambda: real() + int(file.read_text())
+"""
+
+
+class WrongClocks:
+    """The clocks of the named processes, which can be set while they run. `patches` are for `Cluster`."""
+
+    def __init__(self, directory: Path, *names: str) -> None:
+        self._files = {name: directory / f"{name}.clock" for name in names}
+        self.patches = {name: _PATCH.format(file=str(file)) for name, file in self._files.items()}
+        self.set(0, *names)
+
+    def set(self, ahead_s: float, *names: str) -> None:
+        for name in names:
+            draft = self._files[name].with_suffix(".draft")
+            draft.write_text(str(round(ahead_s * 1e9)))
+            draft.replace(self._files[name])

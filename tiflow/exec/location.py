@@ -1,0 +1,22 @@
+"""Tells a restart of an executor from the start of a copy of its data directory."""
+
+import os
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+
+MACHINE_FILES = ("/etc/machine-id", "/proc/sys/kernel/random/boot_id")
+
+
+def location(data_dir: str) -> str:
+    """Return a digest of the machine, the boot of its kernel, and the lock file of a data directory.
+
+    Two processes with the same location cannot hold the lock at the same time, so the start of one proves that the
+    other has exited. The file counts because containers share a kernel, and often a machine id.
+    """
+    lock = os.stat(f"{data_dir}/lock")
+    digest = sha256(f"{lock.st_dev}:{lock.st_ino}".encode())
+    for file in MACHINE_FILES:
+        with suppress(OSError):  # many containers have no machine id
+            digest.update(Path(file).read_bytes())
+    return digest.hexdigest()[:16]

@@ -1,0 +1,133 @@
+"""Compares the wall clock of this master with those of the others.
+
+The time of another master is remembered relative to the monotonic clock of this one. So a step of this master's wall
+clock shows at once, before anything is decided by it.
+
+Source: Cristian, "Probabilistic clock synchronization" (1989): the round trip bounds the error of a reading.
+"""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import grpc
+import structlog
+from msgspec import Struct
+
+from tiflow.clock import OFFSET_MS_MAX, Clock, proven_offset_ms
+from tiflow.errors import TiflowError
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import api
+from tiflow.rpc.channels import Channels
+
+INTERVAL_S = 2.0
+ANSWER_S = 1.0
+DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
+
+log = structlog.get_logger()
+
+
+class _Reading(Struct, frozen=True):
+    """The wall clock of another master, at some time between two monotonic times of this one."""
+
+    wall_ms: int
+    asked_s: float
+    answered_s: float
+
+    def offset_ms(self, own_wall_ms: int, now_s: float) -> int:
+        least_ms = self.wall_ms + (now_s - self.answered_s) * 1_000 * (1 - DRIFT)
+        most_ms = self.wall_ms + (now_s - self.asked_s) * 1_000 * (1 + DRIFT)
+        return proven_offset_ms(least_ms - own_wall_ms, most_ms - own_wall_ms)
+
+
+def correction_ms(offsets_ms: Sequence[int], masters: int) -> int:
+    """Return what to add to this master's clock; 0 unless a majority of all masters is ahead of it, or behind it.
+
+    If all clocks differ, the one in the middle needs no correction, so one master can always lead.
+    """
+    majority, ordered = masters // 2 + 1, sorted(offsets_ms)
+    if len(ordered) < majority:
+        return 0
+    if ordered[-majority] > OFFSET_MS_MAX:
+        return ordered[-majority]
+    return ordered[majority - 1] if ordered[majority - 1] < -OFFSET_MS_MAX else 0
+
+
+class Clocks:
+    """The clocks of all masters. As a `Clock` it is this master's own, or that of the majority if that differs.
+    `others` are addresses."""
+
+    def __init__(self, own: Clock, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
+        self.own = own
+        self._raft = raft
+        self._others = others
+        self._channels = channels
+        self._readings: dict[str, _Reading] = {}
+        self._compared_term = -1  #: the term in which the last comparison began
+        self._differing: set[str] = set()
+        self._due = asyncio.Event()
+        raft.on_role(lambda role, term: self._due.set() if role == "leader" else None)
+
+    def now_ms(self) -> int:
+        own_ms = self.own.now_ms()
+        return own_ms + self._correction_ms(own_ms)
+
+    def is_trusted(self) -> bool:
+        """Whether this master's clock was compared in this term, and the majority does not contradict it."""
+        compared = not self._others or self._compared_term == self._raft.term
+        return compared and not self._correction_ms(self.own.now_ms())
+
+    def offsets_ms(self, own_ms: int | None = None) -> dict[str, int]:
+        """Return by how much the clocks of the other masters are ahead of this one, by address."""
+        own_ms, now_s = own_ms or self.own.now_ms(), time.monotonic()
+        return {address: reading.offset_ms(own_ms, now_s) for address, reading in self._readings.items()}
+
+    def _correction_ms(self, own_ms: int) -> int:
+        return correction_ms(list(self.offsets_ms(own_ms).values()), len(self._others) + 1)
+
+    async def run(self) -> None:
+        """Compare the clocks until canceled."""
+        while True:
+            self._due.clear()
+            term = self._raft.term
+            answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
+            self._compared_term = term
+            self._log_changes()
+            if self._raft.is_leader:
+                await self._resign_if_wrong(answered)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_S):
+                    await self._due.wait()
+
+    async def _read(self, address: str) -> str | None:
+        """Read the clock of a master. Return its address if that succeeds."""
+        asked_s = time.monotonic()
+        with suppress(grpc.RpcError, TiflowError):
+            (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
+            if status.clock_at_ms:  # older releases do not send it
+                self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
+                return address
+        return None
+
+    def _log_changes(self) -> None:
+        offsets = self.offsets_ms()
+        differing = {address for address, offset_ms in offsets.items() if abs(offset_ms) > OFFSET_MS_MAX}
+        for address in differing - self._differing:
+            log.warning("clock_differs", master=address, offset_ms=offsets[address], remedy="synchronize it with NTP")
+        if self._differing and not differing:
+            log.info("clocks_agree")
+        self._differing = differing
+
+    async def _resign_if_wrong(self, answered: list[str]) -> None:
+        offsets, wrong_by_ms = self.offsets_ms(), self._correction_ms(self.own.now_ms())
+        if not wrong_by_ms:
+            return
+        right = [address for address in answered if abs(offsets[address] - wrong_by_ms) <= OFFSET_MS_MAX]
+        if not right:  # the master with the middle clock is down: it must not keep the others from firing schedules
+            self._readings = {address: self._readings[address] for address in answered}
+        for address in right:
+            with suppress(TiflowError):
+                await self._raft.transfer(address)
+                log.warning("leadership_given_up", reason="the clocks of the other masters differ from this one")
+                return
