@@ -152,7 +152,7 @@ class Nemesis:
             self._share = None
         self._network.heal()
         self._clocks.set(0, *HOSTS)
-        self._database.revive()
+        (self._database.resume if self._database.running else self._database.start)()
         if COPY in self._cluster.executors and self._cluster.running(COPY):
             self._cluster.kill(COPY)
         for name in MASTERS:

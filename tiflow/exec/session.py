@@ -521,10 +521,12 @@ class Session:
     def _refused(self, refused: pb.Refused) -> None:
         error_type = _REFUSALS.get(refused.code)
         if error_type is None:  # temporary, for example UNAVAILABLE
+            self._refused_since = None
             raise _Disconnect(f"{refused.code}: {refused.reason}")
         if error_type is errors.AlreadyExists:
-            self._refused_since = self._refused_since or now()
-            if now() - self._refused_since < self._ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
+            if self._refused_since is None:
+                self._refused_since = now()
                 log.warning("executor_name_taken", name=self._identity.name, reason=refused.reason)
+            if now() - self._refused_since < self._ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
                 raise _Disconnect(refused.reason)
         raise error_type(refused.reason)
