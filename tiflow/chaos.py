@@ -26,6 +26,7 @@ from tiflow.job_types.fake.judge import Miscounted, behind
 from tiflow.job_types.fake.source import Source, SourceServer
 from tiflow.spec.model import TYPE_LABEL
 from tiflow.spec.views import JobInfo
+from tiflow.terminal import escape
 from tiflow.values import format_address, is_wildcard, parse_address, parse_duration_ms
 
 READY_S = 600.0  #: how long to wait for the cluster when the program starts
@@ -337,10 +338,10 @@ def main(args: Iterable[str] | None = None) -> int:
     try:
         cli.main(None if args is None else list(args), prog_name="python -m tiflow.chaos", standalone_mode=False)
     except Violation as error:
-        print(f"FAILED: {error}", file=sys.stderr)
+        print(escape(f"FAILED: {error}", keep="\n"), file=sys.stderr)
         return 1
     except TiflowError as error:
-        print(f"error: {error}", file=sys.stderr)
+        print(escape(f"error: {error}"), file=sys.stderr)
         return error.exit_code
     except click.ClickException as error:
         error.show()

@@ -24,6 +24,8 @@ Any other exception is a bug and ends the process.
 
 from typing import ClassVar
 
+from tiflow.terminal import escape
+
 
 class TiflowError(Exception):
     """Base class of all errors of the cluster. Only its subclasses are raised."""
@@ -130,7 +132,8 @@ class TaskFailed(Exception):
 
     def __str__(self) -> str:
         log = f"tiflow job logs {self.job_id} --group {self.group} --task {self.index}"
-        return f"task {self.index} of group {self.group} of job {self.job_id}: {self.error} (its log: `{log}`)"
+        error = escape(self.error, keep="\n\t")  # tracebacks are printed on terminals
+        return f"task {self.index} of group {self.group} of job {self.job_id}: {error} (its log: `{log}`)"
 
 
 class TaskStopped(SystemExit):

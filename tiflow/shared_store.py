@@ -4,24 +4,35 @@ URLs are those of fsspec, which is imported at the first use. Its errors are rai
 result cannot be stored is retried.
 """
 
+import os
 from contextlib import suppress
 from typing import Any
 
 from tiflow.errors import InvalidArgument
 
 
-def check_url(url: str, key: str) -> None:
-    """Raise InvalidArgument if fsspec does not support the URL."""
-    from fsspec.core import url_to_fs
-
+def check_is_url(url: str, key: str) -> None:
+    """Raise InvalidArgument if the URL has no protocol."""
     if "://" not in url:
         raise InvalidArgument(
             f"{key} = {url!r}: must be a URL, for example file:///shared/results or s3://bucket/results"
         )
+
+
+def check_url(url: str, key: str) -> None:
+    """Raise InvalidArgument if fsspec does not support the URL."""
+    from fsspec.core import url_to_fs
+
+    check_is_url(url, key)
     try:
         url_to_fs(url)
     except (ImportError, ValueError) as error:
         raise InvalidArgument(f"{key} = {url!r}: {error}") from None
+
+
+def result_url(base: str, job_uid: int, group: str, index: int, attempt: int) -> str:
+    """Return the URL of a result in a shared store."""
+    return f"{base.rstrip('/')}/{job_uid}/{group}/{index}.{attempt}"
 
 
 def put(url: str, data: bytes) -> None:
@@ -38,11 +49,23 @@ def put(url: str, data: bytes) -> None:
         raise OSError(f"the result ({len(data)} bytes) cannot be written to {url}: {error}") from error
 
 
-def get(url: str) -> bytes:
-    """Read an object. Raises FileNotFoundError if it does not exist, OSError if the store does not answer."""
+def get(url: str, size_bytes: int) -> bytes:
+    """Read an object of a known size. Tasks write to the store, so anything may be in its place.
+
+    Raises:
+        FileNotFoundError: There is no regular file or object of this size.
+        OSError: The store does not answer.
+    """
     files, path = _open(url)
     try:
-        data: bytes = files.cat_file(path)
+        info = files.info(path)
+        if info["type"] != "file" or info.get("islink") or info["size"] != size_bytes:
+            raise FileNotFoundError(f"{url} is not a file of {size_bytes} bytes")
+        if "file" in files.protocol:
+            # the file may have been replaced by a link or a named pipe since the check
+            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+                return file.read(size_bytes) or b""
+        data: bytes = files.cat_file(path, start=0, end=size_bytes)
     except OSError:
         raise
     except Exception as error:  # fsspec's backends raise errors of their own

@@ -107,7 +107,7 @@ def test_a_write_that_fails_on_a_full_disk_loses_nothing(new_cluster: NewCluster
 
     eventually(lambda: cluster.status()[old].disk == "ok")
     catch_up(cluster, old)
-    assert "raft_disk_full" in cluster.log(old)
+    eventually(lambda: "raft_disk_full" in cluster.log(old))
     assert_no_job_was_lost(cluster, submissions)
 
 
@@ -150,7 +150,7 @@ def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: N
     with strace.inject(cluster.pid(old), "fdatasync", "delay_enter=60000000", journals(cluster, old)):
         cluster.wait_leader(other_than=old)
         submissions.wait_for_more()
-        assert "raft_disk_stalled" in cluster.log(old)
+        eventually(lambda: "raft_disk_stalled" in cluster.log(old))
 
     catch_up(cluster, old)
     assert_no_job_was_lost(cluster, submissions)

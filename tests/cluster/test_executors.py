@@ -141,7 +141,7 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
     job = cluster.client().run_command(["true"])
 
     assert job.wait(timeout_s=20).state == "Finished"
-    assert "session_diverged" in cluster.log("m1")
+    eventually(lambda: "session_diverged" in cluster.log("m1"))
 
 
 #: an excluded executor stays excluded for the whole test, and its lost task avoids it, also on a slow machine

@@ -203,7 +203,7 @@ def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their
 ):
     store = tmp_path / "store"
     config = {"results": {"store": f"file://{store}"}}
-    cluster = new_cluster(master_config=CONFIG, executor_config=config)
+    cluster = new_cluster(master_config=CONFIG | config, executor_config=config)
     delayed = DelayedClient(cluster)
     delayed.may_fetch.set()
     job = delayed.client.run_python("marks:big", [2_560] * 6, path=WORK)
@@ -222,7 +222,7 @@ def test_results_in_a_shared_store_survive_their_host_and_are_deleted_with_their
 
 def test_a_result_that_is_missing_in_the_shared_store_is_computed_again(new_cluster: NewCluster, tmp_path: Path):
     config = {"results": {"store": f"file://{tmp_path}/store"}}
-    cluster = new_cluster(masters=1, executors=1, executor_config=config)
+    cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
     job = cluster.client().run_python("marks:big", [2_560], path=WORK)
     job.wait(timeout_s=LONG_S)
     shutil.rmtree(tmp_path / "store")

@@ -86,7 +86,7 @@ def test_a_master_with_a_certificate_for_another_host_is_refused(secure: Cluster
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
         assert "has no certificate for the host of" in error.details()
     assert secure.wait_leader() == leader
-    assert "raft_peer_refused" in secure.log(leader)
+    eventually(lambda: "raft_peer_refused" in secure.log(leader))
 
 
 def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster):

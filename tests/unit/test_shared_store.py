@@ -1,5 +1,6 @@
 """The shared store of results, with the URLs that fsspec supports without further packages."""
 
+import os
 import re
 from pathlib import Path
 
@@ -18,11 +19,21 @@ def test_an_object_can_be_read_until_it_is_removed(base: str):
     for index in range(3):
         shared_store.put(f"{base}/7/g/{index}.1", bytes([index]) * 1_000)
 
-    assert shared_store.get(f"{base}/7/g/2.1") == b"\2" * 1_000
+    assert shared_store.get(f"{base}/7/g/2.1", 1_000) == b"\2" * 1_000
     shared_store.remove(f"{base}/7")
     shared_store.remove(f"{base}/7")
     with pytest.raises(FileNotFoundError):
-        shared_store.get(f"{base}/7/g/2.1")
+        shared_store.get(f"{base}/7/g/2.1", 1_000)
+
+
+@pytest.mark.parametrize(("name", "size_bytes"), [("link", 5), ("pipe", 0), ("file", 4)])
+def test_only_a_regular_file_of_the_reported_size_is_read(tmp_path: Path, name: str, size_bytes: int):
+    (tmp_path / "file").write_text("value")
+    (tmp_path / "link").symlink_to("file")
+    os.mkfifo(tmp_path / "pipe")
+
+    with pytest.raises(FileNotFoundError):
+        shared_store.get(f"file://{tmp_path}/{name}", size_bytes)
 
 
 def test_a_file_is_written_atomically(tmp_path: Path):

@@ -47,7 +47,7 @@ def test_a_leader_that_differs_from_the_majority_resigns_and_adopts_its_state(
     client.delete("gone")
 
     eventually(lambda: "state_replaced" in cluster.log("m3"), within_s=30)
-    assert "its state differs from that of the majority since revision" in cluster.log("m3")
+    eventually(lambda: "its state differs from that of the majority since revision" in cluster.log("m3"))
     assert cluster.wait_leader() != "m3"
     eventually(lambda: not any(master.differs for master in client.raft_status()), within_s=30)
     lead(cluster, "m3")

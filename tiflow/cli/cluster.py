@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.backup import facts, restore, show_facts
-from tiflow.cli.common import client_options, connect, print_fields, print_json, print_table
+from tiflow.cli.common import client_options, connect, echo, print_fields, print_json, print_table
 from tiflow.cli.raft import diagnose
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
         return 1 if trouble else 0
     _show(info)
     if trouble:
-        click.echo(trouble, err=True)
+        echo(trouble, err=True)
     return 1 if trouble else 0
 
 
@@ -92,7 +92,7 @@ def _show(info: "ClusterInfo") -> None:
         ],
     )
     database = info.metadata
-    click.echo()
+    echo()
     print_fields(
         [
             ("cluster", info.cluster_id),

@@ -1,12 +1,15 @@
 """The connection to the masters, and the output, of all client commands."""
 
+import codecs
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
+
+from tiflow.terminal import escape
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -56,16 +59,43 @@ def errors_name(file: str) -> Iterator[None]:
         raise error.in_file(file) from None
 
 
-def print_json(value: Any) -> None:
-    """Print a value as one line of JSON. Bytes become base64."""
+def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
+    """Print a message with its control characters escaped. All commands print through this function.
+
+    Further lines are indented, so that text from others cannot imitate another message.
+    """
+    text = escape(text, keep="\n\t").replace("\n", "\n" + " " * indent)
+    click.echo(click.style(text, bold=True) if bold else text, err=err)  # noqa: TID251
+
+
+def json_line(value: Any) -> bytes:
+    """Encode a value as a line of JSON. Encoders leave some control characters as they are."""
     import msgspec
 
-    click.echo(msgspec.json.encode(value))
+    return escape(msgspec.json.encode(value).decode(errors="replace")).encode() + b"\n"
+
+
+def byte_printer(stream: TextIO) -> Callable[[bytes], None]:
+    """Return a function that prints the output of a task without buffering: escaped on a terminal, else unchanged."""
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace") if stream.isatty() else None
+
+    def write(data: bytes) -> None:
+        if decoder is not None:
+            data = escape(decoder.decode(data).replace("\r\n", "\n"), keep="\n\t").encode()
+        stream.buffer.write(data)
+        stream.buffer.flush()
+
+    return write
+
+
+def print_json(value: Any) -> None:
+    """Print a value as one line of JSON. Bytes become base64."""
+    click.echo(json_line(value), nl=False)  # noqa: TID251
 
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print aligned columns, with numbers on the right. There are no frames, so that `grep` and `awk` work."""
-    table = [[str(cell) for cell in row] for row in rows]
+    table = [[escape(str(cell)) for cell in row] for row in rows]
     widths = [max(len(cell) for cell in column) for column in zip(headers, *table, strict=True)]
     right = [
         any(map(_is_number, column)) and all(map(_is_number_or_none, column)) for column in zip(*table, strict=True)
@@ -79,9 +109,9 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
         ]
         return "  ".join(aligned).rstrip()
 
-    click.secho(line(headers), bold=True)
+    echo(line(headers), bold=True)
     for cells in table:
-        click.echo(line(cells))
+        echo(line(cells))
 
 
 def _is_number(cell: str) -> bool:
@@ -97,7 +127,7 @@ def print_fields(fields: Iterable[tuple[str, object]]) -> None:
     known = [(name, value) for name, value in fields if value not in (None, "")]
     width = max(len(name) for name, _ in known) + 1
     for name, value in known:
-        click.echo(f"{name + ':':<{width}} {value}")
+        echo(f"{name + ':':<{width}} {value}", indent=width + 1)
 
 
 def ago(at_ms: int | None) -> str:

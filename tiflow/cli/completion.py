@@ -5,7 +5,7 @@ import platform
 import click
 
 from tiflow import __version__
-from tiflow.cli.common import print_json
+from tiflow.cli.common import echo, print_json
 
 
 @click.command()
@@ -24,7 +24,7 @@ def completion(shell: str) -> None:
 
     kind = get_completion_class(shell)
     assert kind is not None, f"click knows {shell}"
-    click.echo(kind(cli, {}, "tiflow", "_TIFLOW_COMPLETE").source())
+    echo(kind(cli, {}, "tiflow", "_TIFLOW_COMPLETE").source(), indent=0)
 
 
 @click.command()
@@ -34,4 +34,4 @@ def version(as_json: bool) -> None:
     if as_json:
         print_json({"tiflow": __version__, "python": platform.python_version()})
     else:
-        click.echo(f"tiflow {__version__} (Python {platform.python_version()})")
+        echo(f"tiflow {__version__} (Python {platform.python_version()})")

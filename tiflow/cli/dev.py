@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import DEFAULT_MASTER_ADDRS, print_json, print_table
+from tiflow.cli.common import DEFAULT_MASTER_ADDRS, echo, print_json, print_table
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 
@@ -101,7 +101,7 @@ def dev(
         while not stop.asked:
             cluster.report_ended()
             time.sleep(POLL_S)
-        click.echo("stopping", err=True)
+        echo("stopping", err=True)
     return 0
 
 
@@ -183,7 +183,7 @@ class Cluster:
         for child in self.children:
             if not child.running and not child.reported:
                 child.reported = True
-                click.echo(self._describe_end(child), err=True)
+                echo(self._describe_end(child), err=True)
 
     def stop(self) -> None:
         """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time."""
@@ -196,7 +196,7 @@ class Cluster:
                 time.sleep(0.05)
             for child in running:
                 if child.running:
-                    click.echo(f"killing {child.name}: it did not stop within {STOP_S_MAX:g} s", err=True)
+                    echo(f"killing {child.name}: it did not stop within {STOP_S_MAX:g} s", err=True)
                     _signal(child, signal.SIGKILL)
         for child in self.children:
             if child.process is not None:
@@ -366,7 +366,7 @@ def _welcome(cluster: Cluster) -> None:
     if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")
     lines = "\n".join(f"    {command}" for command in commands)
-    click.echo(
+    echo(
         f"""
 The cluster is ready.
 Data and logs:  {cluster.directory}
@@ -377,7 +377,8 @@ Try it in another terminal:
 
 {lines}
 {also}
-Press Ctrl-C to stop the cluster."""
+Press Ctrl-C to stop the cluster.""",
+        indent=0,
     )
 
 

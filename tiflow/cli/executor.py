@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import ago, client_options, connect, print_json, print_table, size, span
+from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, size, span
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -28,7 +28,7 @@ POLL_S = 0.2
 )
 @click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
-@click.option("--log-file", metavar="FILE", help="File to append the log to. Default: stderr.")
+@click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables mutual TLS.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
@@ -121,7 +121,7 @@ def drain(name: str, deadline: str | None, wait: bool, master_addrs: str | None,
     if as_json:
         print_json(info)
     else:
-        click.echo(f"executor {info.name} is {_state(info)}; running tasks: {info.running}")
+        echo(f"executor {info.name} is {_state(info)}; running tasks: {info.running}")
 
 
 @executor.command()
@@ -138,7 +138,7 @@ def undrain(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"executor {info.name} is {_state(info)}")
+        echo(f"executor {info.name} is {_state(info)}")
 
 
 def _named(client: "Client", info: "ExecutorInfo") -> "ExecutorInfo":

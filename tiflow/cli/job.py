@@ -11,9 +11,12 @@ import click
 
 from tiflow.cli.common import (
     ago,
+    byte_printer,
     client_options,
     connect,
+    echo,
     errors_name,
+    json_line,
     local_time,
     print_fields,
     print_json,
@@ -23,6 +26,7 @@ from tiflow.cli.common import (
 )
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.terminal import escape
 from tiflow.values import parse_duration_ms
 
 if TYPE_CHECKING:
@@ -68,12 +72,12 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
     with connect(master_addrs) as client, _results_file(output) as results_file:
         with errors_name(file):
             handle = client.submit(spec)
-        click.echo(f"submitted job {handle.id}", err=True)
+        echo(f"submitted job {handle.id}", err=True)
         try:
             reported: set[tuple[str, int]] = set()
             info = follow(client.watch(handle.id), lambda: _reasons(client.get(handle.id), reported))
         except KeyboardInterrupt:
-            click.echo(
+            echo(
                 f"job {handle.id} has not ended; `tiflow job wait {handle.id}` waits for it, "
                 f"`tiflow job cancel {handle.id}` cancels it",
                 err=True,
@@ -87,7 +91,7 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
             if results_file is None:
                 _show_results(client, info, {group.name for group in spec.groups if _has_results(group)})
             _show_failures(client, info)
-        click.echo(_verdict(info), err=True)
+        echo(_verdict(info), err=True)
     return 0 if info.state == "Finished" else 1
 
 
@@ -129,7 +133,7 @@ def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: st
     if as_json:
         print_json({"id": handle.id, "uid": handle.uid})
     else:
-        click.echo(handle.id)
+        echo(handle.id)
 
 
 @job.command(name="list")
@@ -146,7 +150,7 @@ def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json
     with connect(master_addrs) as client:
         jobs = client.list(limit=limit, state=state, before_uid=before)
     if jobs.warning:
-        click.echo(jobs.warning, err=True)
+        echo(jobs.warning, err=True)
     if as_json:
         print_json(tuple(jobs))
         return
@@ -168,7 +172,7 @@ def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json
         ],
     )
     if jobs.next:
-        click.echo(f"for older jobs: --before {jobs.next}", err=True)
+        echo(f"for older jobs: --before {jobs.next}", err=True)
 
 
 @job.command()
@@ -224,7 +228,7 @@ def story(job_id: str, task: Task | None, master_addrs: str | None, as_json: boo
     ]
     print_table(("TIME", "REVISION", "TASK", "ATTEMPT", "STEP", "EXECUTOR", "REASON"), rows)
     if found.omitted:
-        click.echo(f"{found.omitted} older steps were dropped", err=True)
+        echo(f"{found.omitted} older steps were dropped", err=True)
 
 
 @job.command()
@@ -265,9 +269,9 @@ def explain(job_id: str, master_addrs: str | None, as_json: bool) -> None:
         print_json(reasons)
         return
     if not reasons:
-        click.echo(f"job {job_id} has no waiting tasks")
+        echo(f"job {job_id} has no waiting tasks")
     for reason in reasons:
-        click.echo(reason.summary)
+        echo(reason.summary)
         if not reason.executors:
             continue
         print_table(
@@ -296,7 +300,7 @@ def wait(job_id: str, timeout_s: float | None, master_addrs: str | None, as_json
     if as_json:
         print_json(info)
     else:
-        click.echo(_verdict(info))
+        echo(_verdict(info))
     return 0 if info.state == "Finished" else 1
 
 
@@ -314,7 +318,7 @@ def cancel(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"job {info.id} is {info.state}")
+        echo(f"job {info.id} is {info.state}")
 
 
 @job.command()
@@ -334,7 +338,7 @@ def pause(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"job {info.id} is {info.state}")
+        echo(f"job {info.id} is {info.state}")
 
 
 @job.command()
@@ -356,7 +360,7 @@ def resume(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"job {info.id} is {info.state}")
+        echo(f"job {info.id} is {info.state}")
 
 
 @job.command()
@@ -389,9 +393,9 @@ def retry(
     if as_json:
         print_json(info)
     elif waits:
-        click.echo(_verdict(info))
+        echo(_verdict(info))
     else:
-        click.echo(f"job {info.id} is {info.state}")
+        echo(f"job {info.id} is {info.state}")
     return 1 if waits and info.state != "Finished" else 0
 
 
@@ -415,7 +419,7 @@ def restart(job_id: str, member: str, master_addrs: str | None, as_json: bool) -
     if as_json:
         print_json(info)
     else:
-        click.echo(f"job {info.id} is {info.state}; {member or 'all members'} restarted")
+        echo(f"job {info.id} is {info.state}; {member or 'all members'} restarted")
 
 
 @job.command()
@@ -437,13 +441,11 @@ def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> N
     if as_json:
         print_json(change)
         return
-    click.echo(
-        f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date"
-    )
+    echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
     if change.unchecked:
-        click.echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
+        echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
     if remedy := {"Paused": "resume", "Failed": "restart", "Canceled": "restart"}.get(change.state):
-        click.echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
+        echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
 @job.command()
@@ -460,7 +462,7 @@ def delete(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"id": job_id, "deleted": True})
     else:
-        click.echo(f"deleted job {job_id}")
+        echo(f"deleted job {job_id}")
 
 
 @job.command()
@@ -555,7 +557,8 @@ def logs(
 ) -> None:
     """Print the output of a task.
 
-    Its stdout goes to stdout, its stderr to stderr.
+    Its stdout goes to stdout, its stderr to stderr. Control characters are escaped on a terminal, but not in a pipe
+    or a file.
 
     \b
     Examples:
@@ -571,15 +574,13 @@ def logs(
         chunks = client.logs(
             job_id, chosen.index, group=chosen.group, attempt=attempt, follow=follow, stream=stream, since_s=since_s
         )
+        print_out, print_err = byte_printer(sys.stdout), byte_printer(sys.stderr)
         for chunk in chunks:
             if as_json:
                 text = chunk.data.decode(errors="replace")
                 print_json({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
                 continue
-            # the bytes that the task wrote, without buffering
-            target = sys.stderr if chunk.stream == "stderr" else sys.stdout
-            target.buffer.write(chunk.data)
-            target.buffer.flush()
+            (print_err if chunk.stream == "stderr" else print_out)(chunk.data)
 
 
 def _load(file: str, job_id: str) -> "JobSpec":
@@ -592,7 +593,7 @@ def _load(file: str, job_id: str) -> "JobSpec":
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
-            click.echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
+            echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
     return spec
 
 
@@ -632,13 +633,13 @@ def files(
                 for one in chosen:
                     _save(one.path_below(Path(directory), alone=alone), client.read_file(one), advance)
     for line in found.missing:
-        click.echo(line, err=True)
+        echo(line, err=True)
     if as_json:
         print_json(chosen)
     elif directory is not None:
-        click.echo(f"copied {len(chosen)} files ({size(sum(one.size_bytes for one in chosen))}) to {directory}")
+        echo(f"copied {len(chosen)} files ({size(sum(one.size_bytes for one in chosen))}) to {directory}")
     else:
-        rows = [(one.group, one.index, _printable(one.name), size(one.size_bytes), one.executor) for one in chosen]
+        rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
         print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)
     return 1 if found.missing else 0
 
@@ -675,7 +676,7 @@ def _show_job(info: "JobInfo") -> None:
             *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
         ]
     )
-    click.echo()
+    echo()
     if info.members:
         _show_members(info)
         return
@@ -716,7 +717,7 @@ def _show_members(info: "JobInfo") -> None:
         ],
     )
     if len(info.members) > SHOWN_MEMBERS:
-        click.echo(f"… {len(info.members)} in total; --json shows all")
+        echo(f"… {len(info.members)} in total; --json shows all")
 
 
 def _has_results(group: "GroupSpec") -> bool:
@@ -737,7 +738,7 @@ def _show_results(client: "Client", info: "JobInfo", groups: set[str]) -> None:
     print_table(("GROUP", "TASK", "RESULT"), [(one.group, one.index, _cell(one.value)) for one in shown])
     total = sum(group.total for group in info.groups if group.name in groups)
     if total > SHOWN_RESULTS:
-        click.echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
+        echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
 
 
 def _show_failures(client: "Client", info: "JobInfo") -> None:
@@ -747,18 +748,11 @@ def _show_failures(client: "Client", info: "JobInfo") -> None:
     for one in failures:
         (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
         item = f" ({_cell(task.item)})" if task.item else ""
-        click.echo(
-            f"{one.group}/{one.index}{item} failed in attempt {one.attempt}: {_printable(one.error)}", err=True
-        )
+        echo(f"{one.group}/{one.index}{item} failed in attempt {one.attempt}: {one.error.strip()}", err=True)
     if info.failed > SHOWN_FAILURES:
-        click.echo(f"… {info.failed} tasks failed; `tiflow job results {info.id}` shows their errors", err=True)
+        echo(f"… {info.failed} tasks failed; `tiflow job results {info.id}` shows their errors", err=True)
     for one in failures[:1]:
-        click.echo(f"output: `tiflow job logs {info.id} --task {one.group}/{one.index}`", err=True)
-
-
-def _printable(text: str) -> str:
-    """Remove control characters, which could move the cursor or change colors: the text comes from a task."""
-    return "".join(char if char.isprintable() or char in "\n\t" else "�" for char in text.strip())
+        echo(f"output: `tiflow job logs {info.id} --task {one.group}/{one.index}`", err=True)
 
 
 def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
@@ -767,9 +761,7 @@ def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
     failed = [one for one in info.members if one.error and one.attempt and one.state != "stuck"]
     failed = [one for one in failed if (one.name, one.attempt) not in reported]
     reported.update((one.name, one.attempt) for one in failed)
-    return [f"{one.name} is retried (attempt {one.attempt}): {_printable(one.error)}" for one in failed] + [
-        *info.waiting
-    ]
+    return [f"{one.name} is retried (attempt {one.attempt}): {one.error.strip()}" for one in failed] + [*info.waiting]
 
 
 def _is_long_running(info: "JobInfo") -> bool:
@@ -800,7 +792,7 @@ def _cell(value: object) -> str:
 
 def _cell_text(text: str) -> str:
     """Shorten text to one line of at most CELL_CHARS characters."""
-    text = " ".join(_printable(text).split())
+    text = escape(" ".join(text.split()))
     return text if len(text) <= CELL_CHARS else f"{text[: CELL_CHARS - 1]}…"
 
 
@@ -824,11 +816,9 @@ def _results_file(output: str | None) -> Iterator[IO[bytes] | None]:
 
 def _write_results(file: IO[bytes], results: "Iterable[Result]") -> bool:
     """Write results as JSON lines. Return whether all tasks succeeded."""
-    import msgspec
-
-    encode, ok = msgspec.json.Encoder().encode, True
+    ok = True
     for result in results:
-        file.write(encode(result) + b"\n")
+        file.write(json_line(result))
         if file is sys.stdout.buffer:
             file.flush()  # a program that reads from a pipe gets each result immediately
         ok = ok and result.ok

@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from tiflow import __version__
+from tiflow.cli.common import echo
 from tiflow.errors import TiflowError
 
 COMMANDS = {
@@ -96,7 +97,7 @@ def main(args: Sequence[str] | None = None) -> int:
     except TiflowError as error:
         return _fail(str(error), error.exit_code)
     except click.exceptions.NoArgsIsHelpError as error:
-        click.echo(error.format_message())  # the help of a group that was given no command
+        echo(error.format_message(), indent=0)  # the help of a group that was given no command
         return 2
     except click.UsageError as error:
         command = error.ctx.command_path if error.ctx is not None else "tiflow"
@@ -124,5 +125,5 @@ def main(args: Sequence[str] | None = None) -> int:
 
 
 def _fail(message: str, code: int) -> int:
-    click.echo(f"tiflow: error: {' '.join(message.split())}", err=True)
+    echo(f"tiflow: error: {' '.join(message.split())}", err=True)
     return code

@@ -31,7 +31,7 @@ from tiflow.cli.common import print_json, print_table
     help="Metadata database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`) or SQLite.",
 )
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
-@click.option("--log-file", metavar="FILE", help="File to append the log to. Default: stderr.")
+@click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables mutual TLS.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")

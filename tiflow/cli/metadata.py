@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import print_fields, print_json
+from tiflow.cli.common import echo, print_fields, print_json
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -53,7 +53,7 @@ def migrate(config: str | None, url: str | None, to: str, *, sql: bool, as_json:
 
     with _engine(config, url) as engine:
         if sql:
-            click.echo(schema.sql(engine, to), nl=False)
+            echo(schema.sql(engine, to).removesuffix("\n"), indent=0)
             return
         before = schema.migrate(engine, to)
         facts = {"before": before, "version": schema.current(engine)}

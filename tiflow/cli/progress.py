@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-import click
+from tiflow.cli.common import echo
+from tiflow.terminal import escape
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -102,7 +103,7 @@ def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -
     for info in updates:
         if time.monotonic() - printed_s >= LINE_EVERY_S:
             printed_s = time.monotonic()
-            click.echo(f"{info.state}: {idle.reason(info) or counts(info)}", err=True)
+            echo(f"{info.state}: {idle.reason(info) or counts(info)}", err=True)
     assert info is not None, "a watch begins with the job as it is"
     return info
 
@@ -118,7 +119,7 @@ def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> 
                 total=info.total,
                 completed=_ended(info),
                 state=info.state,
-                counts=idle.reason(info) or counts(info),
+                counts=escape(idle.reason(info)) or counts(info),
                 rate=f"{speed:,.0f}/s" if speed >= 10 else f"{speed:.1f}/s",
             )
     assert info is not None, "a watch begins with the job as it is"
@@ -133,7 +134,7 @@ def _progress() -> "Progress":
         TextColumn("{task.fields[state]}"),
         BarColumn(bar_width=30),
         TextColumn("{task.percentage:>3.0f}%"),
-        TextColumn("{task.fields[counts]}"),
+        TextColumn("{task.fields[counts]}", markup=False),
         TextColumn("{task.fields[rate]}"),
         TimeElapsedColumn(),
         console=Console(stderr=True),

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import client_options, connect, print_json, print_table
+from tiflow.cli.common import client_options, connect, echo, print_json, print_table
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ProjectInfo
@@ -97,7 +97,7 @@ def delete(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "deleted": True})
     else:
-        click.echo(f"deleted project {name}")
+        echo(f"deleted project {name}")
 
 
 def _show(projects: "list[ProjectInfo]", value: object, as_json: bool) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.backup import backup, restore
-from tiflow.cli.common import client_options, connect, print_json, print_table, size, span
+from tiflow.cli.common import client_options, connect, echo, print_json, print_table, size, span
 from tiflow.cli.raft_log import log
 from tiflow.clock import OFFSET_MS_MAX, show_offset
 
@@ -46,11 +46,11 @@ def status(master_addrs: str | None, as_json: bool) -> int:
         print_table(HEADERS, _rows(masters))
         for master in masters:
             if master.error:
-                click.echo(f"{master.name or master.address}: {reason(master.error)}", err=True)
+                echo(f"{master.name or master.address}: {reason(master.error)}", err=True)
         for warning in warnings:
-            click.echo(f"warning: {warning}", err=True)
+            echo(f"warning: {warning}", err=True)
         if trouble:
-            click.echo(trouble, err=True)
+            echo(trouble, err=True)
     return 1 if trouble else 0
 
 
@@ -71,7 +71,7 @@ def transfer(to: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"leader": leader})
     else:
-        click.echo(f"{leader} is the leader")
+        echo(f"{leader} is the leader")
 
 
 @raft.command()

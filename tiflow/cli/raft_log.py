@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import print_fields, print_json, print_table, size
+from tiflow.cli.common import echo, print_fields, print_json, print_table, size
 
 if TYPE_CHECKING:
     from tiflow.raft.inspect import LogRecord, Summary
@@ -52,10 +52,10 @@ def log(directory: str, first: int | None, last: int | None, limit: int, as_json
     else:
         if rows:
             print_table(LOG_HEADERS, [_log_row(*row) for row in rows])
-            click.echo()
+            echo()
         print_fields(_log_summary(summary))
         for damage in summary.damage:
-            click.echo(f"{damage.file}: damaged at offset {damage.offset}: {damage.what}", err=True)
+            echo(f"{damage.file}: damaged at offset {damage.offset}: {damage.what}", err=True)
     return 1 if summary.damage else 0
 
 

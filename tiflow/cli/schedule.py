@@ -8,6 +8,7 @@ from tiflow.cli.common import (
     ago,
     client_options,
     connect,
+    echo,
     errors_name,
     print_fields,
     print_json,
@@ -85,7 +86,7 @@ def create(
     if as_json:
         print_json(info)
     else:
-        click.echo(f"created schedule {info.name}; {_next(info)}")
+        echo(f"created schedule {info.name}; {_next(info)}")
 
 
 @schedule.command(name="list")
@@ -143,7 +144,7 @@ def get(name: str, master_addrs: str | None, as_json: bool) -> None:
             ("last", f"{_local(info.last_at_ms, info.timezone)}: {info.note}" if info.last_at_ms else ""),
         ]
     )
-    click.echo()
+    echo()
     print_table(
         ("RUN", "STATE", "STARTED", "TOOK"),
         [
@@ -174,9 +175,9 @@ def next_(name: str, count: int, master_addrs: str | None, as_json: bool) -> Non
         print_json(info.times_ms)
         return
     if not info.times_ms:
-        click.echo(_next(info))
+        echo(_next(info))
     for at_ms in info.times_ms:
-        click.echo(_local(at_ms, info.timezone))
+        echo(_local(at_ms, info.timezone))
 
 
 @schedule.command()
@@ -193,7 +194,7 @@ def pause(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"schedule {info.name} is paused")
+        echo(f"schedule {info.name} is paused")
 
 
 @schedule.command()
@@ -210,7 +211,7 @@ def resume(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json(info)
     else:
-        click.echo(f"schedule {info.name} is resumed; {_next(info)}")
+        echo(f"schedule {info.name} is resumed; {_next(info)}")
 
 
 @schedule.command()
@@ -227,7 +228,7 @@ def delete(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "deleted": True})
     else:
-        click.echo(f"deleted schedule {name}")
+        echo(f"deleted schedule {name}")
 
 
 @schedule.command()
@@ -246,7 +247,7 @@ def trigger(name: str, master_addrs: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"id": handle.id, "uid": handle.uid})
     else:
-        click.echo(handle.id)
+        echo(handle.id)
 
 
 def _next(info: "ScheduleInfo") -> str:

@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from tiflow import shared_store
-from tiflow.errors import NotFound, Rejected, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
+from tiflow.terminal import escape
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ class Kept:
     address: str
     size_bytes: int
     sha256: str
-    url: str = ""
+    url: str = ""  #: chosen by the task, so it is only compared and never opened
 
     @classmethod
     def of(cls, row: Ended, index: int, kept: KeptResult) -> "Kept":
@@ -74,6 +75,7 @@ class Fetcher:
         self._job_id = job_id
         self._uid = uid
         self._warned: set[str] = set()  #: executors whose lost results were logged
+        self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
 
     def __call__(
         self, kept: Kept, stop: threading.Event, others_from: Callable[[Kept], int] | None = None
@@ -88,6 +90,11 @@ class Fetcher:
         Raises:
             Unavailable: The result was not returned in time.
         """
+        if kept.url and kept.url != self._url(kept):
+            return (
+                f"the result was not read: its URL {kept.url!r} does not match results.store = {self._store!r} of "
+                "the masters; if the executors use a shared store, set the same results.store on the masters"
+            )
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
         attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.url else self._from_executor
         address = kept.address
@@ -129,9 +136,20 @@ class Fetcher:
         except TiflowError as error:
             return str(error)
 
+    def _url(self, kept: Kept) -> str:
+        """Return the URL that a result must have in the shared store; "" if the cluster has none."""
+        if self._store is None:
+            try:
+                self._store = self._masters.call(api.GetResultStore())
+            except FailedPrecondition as error:  # the method is unknown
+                raise FailedPrecondition(
+                    "the masters are too old to name the shared store of results; upgrade them, and set results.store"
+                ) from error
+        return self._store and shared_store.result_url(self._store, self._uid, kept.group, kept.index, kept.attempt)
+
     def _from_store(self, kept: Kept, _address: str) -> bytes | str:
         try:
-            data = shared_store.get(kept.url)
+            data = shared_store.get(self._url(kept), kept.size_bytes)
         except FileNotFoundError as error:
             raise _Missing from error
         except OSError as error:
@@ -160,6 +178,6 @@ class Fetcher:
             log.warning(
                 "results of job %s were lost with executor %s; waiting for their tasks to run again",
                 self._job_id,
-                kept.address or kept.executor,
+                escape(kept.address or kept.executor),
             )
         return None

@@ -19,6 +19,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
 from tiflow.spec.python import calls
+from tiflow.terminal import escape
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
 RETRY_S = 0.5
@@ -96,10 +97,11 @@ class ShownOutput:
         stops = accumulate(count for _, count in runs)
         name = next((name for (name, _), stop in zip(runs, stops, strict=True) if index < stop), "")
         text = line.decode("utf-8", "backslashreplace")
+        file = sys.stderr if stream == "stderr" else sys.stdout
         with suppress(OSError, ValueError):  # the stream is closed; the output is still in the logs
-            print(
-                f"{name}[{first + index}] {text}", file=sys.stderr if stream == "stderr" else sys.stdout, flush=True
-            )
+            if hasattr(file, "isatty") and file.isatty():  # programs replace these streams with other objects
+                text = escape(text.removesuffix("\r"), keep="\t")
+            print(f"{name}[{first + index}] {text}", file=file, flush=True)
 
 
 class _Reader:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.config.timings import check_timings
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.shared_store import check_url
+from tiflow.shared_store import check_is_url, check_url
 from tiflow.spec.model import ATTEMPTS_MAX, TYPE_CHARS_MAX, RetryPolicy
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
@@ -45,6 +45,8 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 class LogConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     level: str = "info"  #: debug, info, warning, error
     file: str = ""  #: log file; "": stderr
+    file_bytes_max: int = 100 << 20  #: size at which the file is rotated; 0: never
+    file_backups: int = 4  #: number of rotated files that are kept
 
 
 class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -120,6 +122,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     raft: RaftSettings = RaftSettings()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
+    results: ResultsConfig = ResultsConfig()
     security: SecurityConfig = SecurityConfig()
     log: LogConfig = LogConfig()
 
@@ -266,6 +269,8 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     _check_peers(peers, advertise_addr, where)
     _check_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
     _check_log(config.log, where)
+    if config.results.store:  # masters do not open it, so they need no package for its protocol
+        check_is_url(config.results.store, where("results.store"))
     if config.http_addr and http_addr == addr:
         raise InvalidArgument(f"{where('http-addr')} = {http_addr}: is also the address of addr; use another port")
     if not config.data_dir:
@@ -558,6 +563,12 @@ def _check_security(security: SecurityConfig, addresses: Mapping[str, str], wher
 def _check_log(log: LogConfig, where: Where) -> None:
     if log.level not in LOG_LEVELS:
         raise InvalidArgument(f"{where('log.level')} = {show(log.level)}: must be one of {', '.join(LOG_LEVELS)}")
+    if log.file_bytes_max and log.file_bytes_max < 1 << 20:
+        raise InvalidArgument(
+            f"{where('log.file-bytes-max')} = {log.file_bytes_max}: must be at least {1 << 20}, or 0 (no rotation)"
+        )
+    if not 1 <= log.file_backups <= 100:
+        raise InvalidArgument(f"{where('log.file-backups')} = {log.file_backups}: must be between 1 and 100")
 
 
 def _check_backoff(backoff: BackoffConfig, where: Where) -> None:

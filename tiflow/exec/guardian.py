@@ -34,6 +34,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from tiflow import stderr
 from tiflow.exec import cgroups, guardian_protocol, procs, program, sandbox
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
@@ -216,8 +217,7 @@ class Guardian:
             os.write(self._failures_w, line.encode(errors="backslashreplace"))
             return _NOT_STARTED
         except BaseException:  # noqa: BLE001
-            traceback.print_exc()
-            sys.stderr.flush()
+            stderr.write_or_drop(traceback.format_exc())
             return 70
         return 0
 
@@ -406,7 +406,11 @@ def main() -> None:
     gc.freeze()
     found = Cgroups(path, memory=bool(memory), threads_max=int(threads_max)) if path else None
     guardian = Guardian(agent, found, sandbox.rules(kind, executor))
-    final_report = guardian.run()
+    try:
+        final_report = guardian.run()
+    except Exception:  # noqa: BLE001  exit even if stderr is blocked: only then are the tasks killed
+        stderr.write_or_drop(traceback.format_exc())
+        os._exit(70)
     if final_report:
         memories, ended = guardian.memories(), salvage_file(guardian.ended())
         for fd in (lock, ended, *memories):

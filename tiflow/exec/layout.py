@@ -41,11 +41,6 @@ def job_uids(data_dir: str) -> list[int]:
     return sorted({uid for kind in KINDS for uid in logs.job_uids(f"{data_dir}/{kind}")})
 
 
-def shared_url(base: str, job_uid: int, group: str, index: int, attempt: int) -> str:
-    """Return the URL of a result in a shared store."""
-    return f"{base.rstrip('/')}/{job_uid}/{group}/{index}.{attempt}"
-
-
 def mark_shared(data_dir: str, job_uid: int) -> None:
     """Mark a job that has results in the shared store, so that they are removed with it."""
     mark = f"{data_dir}/results/{job_uid}/shared"

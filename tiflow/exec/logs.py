@@ -14,6 +14,7 @@ import contextlib
 import os
 import shutil
 import struct
+import sys
 import time
 from collections.abc import Collection
 
@@ -68,9 +69,8 @@ class BoundedLog:
             self._append(data)
         except OSError as error:  # a full disk: the task must not fail because of its log
             self._lost = True
-            text = f"tiflow: {self._path}: {error.strerror}; the rest of this log is lost\n"
-            with contextlib.suppress(OSError):  # stderr may be on the same disk
-                os.write(2, text.encode())
+            # not to descriptor 2, which may block: the agent's sys.stderr is the queue of its log
+            sys.stderr.write(f"tiflow: {self._path}: {error.strerror}; the rest of this log is lost\n")
 
     def _append(self, data: bytes) -> None:
         view = memoryview(data)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import structlog
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from tiflow import __version__, eventloop
 from tiflow import log as logging_setup
@@ -52,7 +53,9 @@ log = structlog.get_logger()
 def run(config: ExecutorConfig) -> int:
     """Run an executor until SIGTERM or SIGINT. Return the exit code. Raises TiflowError if it cannot run."""
     try:
-        return _run(config)
+        config = check_executor(config)
+        with logging_setup.in_background(**asdict(config.log)):
+            return _run(config)
     except OSError as error:
         raise FailedPrecondition(
             f"data-dir = {config.data_dir}: {error.strerror or error}; check that the disk is healthy and has free "
@@ -62,8 +65,6 @@ def run(config: ExecutorConfig) -> int:
 
 def _run(config: ExecutorConfig) -> int:
     restart = procs.Restart()
-    config = check_executor(config)
-    logging_setup.configure(config.log.level, config.log.file)
     data_dir = prepare(config.data_dir)
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
@@ -74,6 +75,7 @@ def _run(config: ExecutorConfig) -> int:
         try:
             settings = _task_settings(config, data_dir)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
+            logging_setup.capture_grpc()
             eventloop.run(_serve(config, settings, uid, guardian, restart, kind))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
         finally:
@@ -345,6 +347,7 @@ def _exit_on_bug(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> No
         loop.default_exception_handler(context)
         return
     log.error("callback_failed", message=context["message"], exc_info=context.get("exception"))
+    logging_setup.finish()
     os._exit(70)
 
 
@@ -360,6 +363,7 @@ def _restart_without_guardian(
         "" if sandboxed else "the guardian of its executor was killed while only this task ran"
     )
     guardian.clean_up_after_crash()
+    logging_setup.finish()
     if stopping:
         os._exit(70)
     time.sleep(max(0.0, guardian.started_s + RESTART_S_MIN - time.monotonic()))

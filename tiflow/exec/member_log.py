@@ -60,7 +60,7 @@ def _configure() -> list[logging.Handler]:
     root = logging.getLogger()
     level, before = root.level, root.handlers
     user_config = structlog.get_config() if structlog.is_configured() else None
-    log.configure()
+    log.configure("info", sys.stderr)  # no queue and no limits: this is the output of a task, which the agent reads
     ours = root.handlers
     root.handlers = [new for old in before for new in (ours if isinstance(old, _DeferredHandler) else [old])]
     root.setLevel(level)

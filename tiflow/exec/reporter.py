@@ -8,6 +8,7 @@ If no leader can be reached, the lease expires, and the next agent on the same d
 """
 
 import os
+import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -15,14 +16,17 @@ from collections.abc import Iterator, Sequence
 import grpc
 from msgspec import Struct, json
 
+from tiflow import stderr
 from tiflow.exec import journal, outbox, salvage
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.rpc.tls import Tls, open_channel
+from tiflow.terminal import escape
 
 REPORT_S_MAX = 4.0  #: covers an election; the next agent waits longer for the lock of the data directory
 ANSWER_S_MAX = 1.0  #: timeout of one master, so that the others are tried, too
 BACKOFF_S = 0.05
+LIFETIME_S_MAX = 30  #: releases the data directory even if gRPC or a traceback is blocked on stderr
 
 
 class Report(Struct, frozen=True):
@@ -91,14 +95,14 @@ def main() -> None:
 
     Arguments: the report as JSON, and descriptors for `salvage`: of ended commands, and of the memory of each worker
     process. Another inherited descriptor keeps the data directory locked."""
+    signal.alarm(LIFETIME_S_MAX)
     fds = [int(fd) for fd in sys.argv[2:]]
     found = [report for fd in fds[:1] for report in salvage.commands(fd)]
     found += [report for fd in fds[1:] for report in salvage.reports(fd)]
     outcome = deliver(json.decode(sys.argv[1], type=Report), time.monotonic() + REPORT_S_MAX, found)
-    print(
-        f"tiflow executor: its agent died; its tasks were killed; reported to the leader: {outcome}", file=sys.stderr
+    stderr.write_or_drop(
+        f"tiflow executor: its agent died; its tasks were killed; reported to the leader: {escape(outcome)}\n"
     )
-    sys.stderr.flush()
     os._exit(0)  # threads of gRPC may still run
 
 

@@ -38,7 +38,7 @@ class Keeper(Struct, frozen=True):
         digest = hashlib.sha256(data).hexdigest()
         path = layout.result_path(self.data_dir, job_uid, group, index, attempt)
         if self.results_url:
-            url = layout.shared_url(self.results_url, job_uid, group, index, attempt)
+            url = shared_store.result_url(self.results_url, job_uid, group, index, attempt)
             layout.mark_shared(self.data_dir, job_uid)
             shared_store.put(url, data)
             return KeptResult(len(data), digest, url)

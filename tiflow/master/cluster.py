@@ -67,6 +67,7 @@ class ClusterService:
         address: str,
         members: tuple[Member, ...],
         http_address: str,
+        result_store: str,
         channels: Channels,
         difference: Callable[[], Difference | None],
         clocks: Clocks,
@@ -79,9 +80,13 @@ class ClusterService:
         self._address = address
         self._members = members
         self._http_address = http_address
+        self._result_store = result_store
         self._channels = channels
         self._difference = difference
         self._clocks = clocks
+
+    async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
+        return self._result_store
 
     # ---- schedules
 

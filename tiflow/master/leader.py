@@ -504,7 +504,7 @@ class Leader:
             return
         except Rejected as error:
             # acknowledge the batch, or the executor would resend it forever
-            log.error("events_rejected", executor_uid=session.executor_uid, reason=str(error))
+            log.error("events_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)))
         self.wake()
 

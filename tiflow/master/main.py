@@ -11,6 +11,7 @@ from typing import Any
 
 import grpc
 import structlog
+from msgspec.structs import asdict
 
 from tiflow import eventloop
 from tiflow import log as logging_setup
@@ -59,9 +60,10 @@ def run(config: MasterConfig, *, restore: bool = False) -> int:
         TiflowError: The master cannot start (for example a port is in use, or the data directory is not writable), or
             a disk error stopped it.
     """
-    logging_setup.configure(config.log.level, config.log.file)
     try:
-        return eventloop.run(_Master(config, restore=restore).run())
+        with logging_setup.in_background(**asdict(config.log)):
+            logging_setup.capture_grpc()
+            return eventloop.run(_Master(config, restore=restore).run())
     except Fatal as error:
         raise FailedPrecondition(f"data-dir = {config.data_dir}: {error}") from error
     except OSError as error:
@@ -236,6 +238,7 @@ class _Master:
             address=self.config.advertise_addr,
             members=self.members,
             http_address=self.config.http_addr,
+            result_store=self.config.results.store,
             channels=self.channels,
             difference=lambda: self.comparison.difference,
             clocks=self.clock,

@@ -104,7 +104,7 @@ async def _guarded(kind: type[Request[Any]], work: Callable[[], Awaitable[Any]])
     except TiflowError:
         raise
     except Exception as bug:
-        log.exception("request_failed", method=kind.__name__)
+        log.exception("request_failed", throttle=(kind, type(bug)), method=kind.__name__)
         raise Internal(f"{type(bug).__name__}: {bug}; see the master's log") from bug
 
 

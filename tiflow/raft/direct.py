@@ -96,7 +96,7 @@ class Listener:
                 try:
                     accepted, _ = await loop.sock_accept(self._socket)
                 except OSError as error:  # too many open files, or the peer has disconnected
-                    log.warning("raft_accept_failed", error=str(error))
+                    log.warning("raft_accept_failed", throttle="raft_accept", error=str(error))
                     await asyncio.sleep(0.1)
                     continue
                 if self._waiting >= WAITING_MAX:
@@ -128,7 +128,7 @@ class Listener:
                 self._waiting -= 1
             await self._admit(ticket, connection)
         except (OSError, EOFError) as error:  # a failed handshake and a timeout raise OSError
-            log.debug("raft_connection_refused", error=repr(error))
+            log.debug("raft_connection_refused", throttle="raft_handshake", error=repr(error))
         finally:
             if connection is not None:
                 connection.close()

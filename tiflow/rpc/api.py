@@ -366,6 +366,12 @@ class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
     reads = True
 
 
+class GetResultStore(Request[str], frozen=True):
+    """Return the URL of the shared store from which clients may read results; "" if there is none."""
+
+    reads = True
+
+
 class DrainExecutor(Request[ExecutorInfo], frozen=True):
     """Place no more tasks on the executor with this name, until UndrainExecutor."""
 

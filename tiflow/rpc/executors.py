@@ -1,6 +1,7 @@
 """Calls from a client to the executors: for large results, output files, and the output of tasks."""
 
 import hashlib
+import io
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -35,10 +36,17 @@ class ExecutorChannels:
             Unavailable: The executor cannot be reached, or the received data is damaged.
         """
         timeout_s = FETCH_S_MIN + size_bytes / FETCH_BYTES_PER_S_MIN
+        received = io.BytesIO()
         try:
-            data = b"".join(chunk.data for chunk in self._stub(address).FetchResult(request, timeout=timeout_s))
+            call = self._stub(address).FetchResult(request, timeout=timeout_s)
+            for chunk in call:
+                received.write(chunk.data)
+                if received.tell() > size_bytes:  # the task may have replaced its file by an endless one
+                    call.cancel()
+                    break
         except grpc.RpcError as error:
             raise from_rpc_error(error, write=False) from None
+        data = received.getvalue()
         if len(data) != size_bytes or hashlib.sha256(data).hexdigest() != sha256:
             raise Unavailable(f"the result from {address} is damaged: received {len(data)} of {size_bytes} bytes")
         return data

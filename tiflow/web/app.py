@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
+from tiflow.log import dropped_lines
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tls import Tls
@@ -70,6 +71,7 @@ class MasterMetrics(Collector):
             ("tiflow_spec_bytes", "Size of the specs of all jobs, pools and schedules", state.spec_bytes),
         ):
             yield GaugeMetricFamily(name, help_text, value)
+        yield CounterMetricFamily("tiflow_log_lines_dropped", "Log lines that could not be written", dropped_lines())
         yield from self._database()
         for peer in node.peers:
             lag = GaugeMetricFamily("tiflow_raft_peer_lag", "Entries not acknowledged", labels=["peer"])

@@ -1,41 +1,31 @@
-"""Log lines with a time, a level, the name of an event, and fields, written to stderr or to a file.
+"""The format of log lines, and the configuration of structlog."""
 
-Long-running processes import this module before any other that logs.
-"""
-
-import importlib
 import logging
-import sys
 from typing import TextIO
-
-from tiflow.errors import FailedPrecondition
-
-if "structlog" not in sys.modules and "rich" not in sys.modules:
-    # structlog would load rich, which takes 5 MiB and 50 ms at each start, for tracebacks that are not used here
-    sys.modules["rich"] = None  # type: ignore[assignment]
-    try:
-        importlib.import_module("structlog")
-    finally:
-        del sys.modules["rich"]
 
 import structlog
 
+from tiflow.log.limits import Throttle, truncate
+from tiflow.terminal import escape
+
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_add_time = structlog.processors.TimeStamper(fmt="iso", utc=True)
 
 
-def configure(level: str = "info", file: str = "") -> None:
-    """Write this process's log to stderr, or append it to `file`.
+def configure(level: str, stream: TextIO, *, colors: bool = False, limited: bool = False) -> None:
+    """Write this process's log to `stream`. `limited`: throttle and truncate events; otherwise nothing is lost.
 
     Warnings and errors that libraries such as pysyncobj and grpc log through the standard library are included.
     """
-    stream = _open(file) if file else sys.stderr
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
+            *([Throttle()] if limited else []),
             structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
+            _add_time,
             structlog.processors.format_exc_info,
-            _Lines(colors=not file and stream.isatty()),
+            *([truncate] if limited else []),
+            _Lines(colors=colors),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(_LEVELS[level]),
         logger_factory=structlog.WriteLoggerFactory(stream),
@@ -44,8 +34,14 @@ def configure(level: str = "info", file: str = "") -> None:
     # gRPC logs a traceback for each malformed message, so any client could fill the disk
     logging.getLogger("grpc._cython.cygrpc").setLevel(logging.CRITICAL)
     root = logging.getLogger()
-    root.handlers = [_ToStructlog()]
+    root.handlers = [_ToStructlog(throttled=limited)]
     root.setLevel(max(logging.WARNING, _LEVELS[level]))
+
+
+def dropped_notice(lines: int) -> str:
+    """Return the line that reports dropped lines."""
+    event = {"level": "warning", "event": "log_lines_dropped", "lines": lines}
+    return _Lines(colors=False)(None, "", _add_time(None, "", event))
 
 
 class _Lines:
@@ -56,13 +52,13 @@ class _Lines:
         self._fields = structlog.processors.LogfmtRenderer()
 
     def __call__(self, logger: object, method: str, event: structlog.typing.EventDict) -> str:
-        at, level, name = event.pop("timestamp"), event.pop("level"), event.pop("event")
-        trace = event.pop("exception", None)
+        at, level, name = event.pop("timestamp"), event.pop("level"), escape(str(event.pop("event")).strip())
+        trace = escape(str(event.pop("exception", None) or ""), keep="\n\t")
         fields = self._fields(logger, method, {key: _plain(value) for key, value in event.items()})
         if self._colors:
             name = f"\x1b[1m{name}\x1b[0m"
             level = f"\x1b[{_COLORS.get(level, 0)}m{level:<7}\x1b[0m"
-        line = f"{at[:23]}Z {level:<7} {name} {fields}".rstrip()
+        line = f"{at[:23]}Z {level:<7} {name} {escape(fields)}".rstrip()
         return f"{line}\n{trace}" if trace else line
 
 
@@ -72,26 +68,22 @@ _COLORS = {"debug": 2, "info": 32, "warning": 33, "error": 31, "critical": 31}
 class _ToStructlog(logging.Handler):
     """Forwards records of the standard library's logging to structlog."""
 
+    def __init__(self, *, throttled: bool) -> None:
+        super().__init__()
+        self._throttled = throttled
+
     def emit(self, record: logging.LogRecord) -> None:
-        level = min(record.levelno, logging.ERROR)
-        structlog.get_logger().log(
-            level,
-            record.getMessage(),
-            logger=record.name,
-            **({"exc_info": record.exc_info} if record.exc_info else {}),
-        )
+        fields: dict[str, object] = {"logger": record.name}
+        if record.exc_info:
+            fields["exc_info"] = record.exc_info
+        if self._throttled:  # uvicorn and asyncio log each invalid request
+            fields["throttle"] = record.pathname, record.lineno, record.exc_info and record.exc_info[0]
+        try:
+            structlog.get_logger().log(min(record.levelno, logging.ERROR), record.getMessage(), **fields)
+        except Exception:  # noqa: BLE001  like all handlers: an invalid record must not fail the code that logs it
+            self.handleError(record)
 
 
 def _plain(value: object) -> object:
     # the renderer would write True as a field name without a value
     return str(value).lower() if isinstance(value, bool) else value
-
-
-def _open(file: str) -> TextIO:
-    try:
-        # stays open until the process exits; line buffered, so that a crash loses no lines
-        return open(file, "a", encoding="utf-8", buffering=1)
-    except OSError as error:
-        raise FailedPrecondition(
-            f"log.file = {file}: cannot be written ({error.strerror}); use another file, or none to log to stderr"
-        ) from None

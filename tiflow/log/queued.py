@@ -1,0 +1,68 @@
+"""A text stream that neither blocks nor fails: a thread writes it, and drops what cannot be written."""
+
+import io
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+QUEUE_BYTES_MAX = 1 << 20
+RETRY_S = 1.0  #: time between attempts to report dropped lines, if nothing else is written
+
+
+class QueuedStream(io.TextIOBase):
+    """A bounded queue in front of `sink`. `notice` returns the line that reports a number of dropped lines."""
+
+    def __init__(self, sink: Callable[[bytes], int], notice: Callable[[int], str]) -> None:
+        self.dropped = 0  #: number of lines since the start
+        self._reported = 0  #: how many of these the log mentions
+        self._sink = sink
+        self._notice = notice
+        self._changed = threading.Condition()  # reentrant, because finalizers and signal handlers may log
+        self._queue = bytearray()  #: includes the bytes that are being written
+        self._torn = False  #: whether the sink ends in the middle of a line
+        threading.Thread(target=self._run, name="tiflow-log", daemon=True).start()
+
+    def write(self, text: str) -> int:
+        data = text.encode(errors="backslashreplace")
+        with self._changed:
+            if len(self._queue) + len(data) > QUEUE_BYTES_MAX:
+                self.dropped += data.count(b"\n")
+            else:
+                self._queue += data
+            self._changed.notify_all()
+        return len(text)
+
+    def drain(self, timeout_s: float) -> None:
+        """Wait until the queue is empty, at most `timeout_s`."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._queue, timeout_s)
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                if not self._queue:
+                    self._changed.wait(RETRY_S if self.dropped > self._reported else None)
+                # all lines at once: after each system call, this thread has to wait for the GIL
+                batch = bytes(self._queue)
+            self._report_dropped()
+            lost = self._send(batch).count(b"\n")
+            self._report_dropped()  # the queue may have overflowed during the write
+            with self._changed:
+                del self._queue[: len(batch)]
+                self.dropped += lost
+                self._changed.notify_all()
+
+    def _report_dropped(self) -> None:
+        if lines := self.dropped - self._reported:
+            notice = "\n" * self._torn + self._notice(lines) + "\n"
+            if not self._send(notice.encode()):
+                self._reported += lines
+
+    def _send(self, data: bytes) -> bytes:
+        """Write to the sink. Return the rest that could not be written."""
+        with suppress(OSError):
+            while data:
+                written = self._sink(data)
+                self._torn = not data.endswith(b"\n", 0, written)
+                data = data[written:]
+        return data
