@@ -18,7 +18,7 @@ if os.environ.get("CI") == "true":
     settings.load_profile("ci")
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
-SLOW = ("tests/sim/", "tests/unit/sched/test_machine.py", "tests/cluster/", "tests/meta/")
+SLOW = ("tests/sim/", "tests/unit/sched/test_machine.py", "tests/cluster/", "tests/hostile/", "tests/meta/")
 
 
 def pytest_configure() -> None:

@@ -102,7 +102,7 @@ class NotLeader(Unavailable):
 
 
 class NoSpace(Unavailable):
-    """The leader's disk is nearly full, so it accepts no commands until space is free again."""
+    """The leader's disk is nearly full, so it accepts no new work until space is free again."""
 
 
 class OutcomeUnknown(TiflowError):

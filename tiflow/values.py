@@ -143,5 +143,6 @@ def split_commas(value: str | Iterable[str]) -> list[str]:
 
 def show(value: Any) -> str:
     """Format a value as in a settings file, cut to 80 characters."""
+    value = value[:80] if isinstance(value, str) else value  # it may have megabytes
     text = json.dumps(value, ensure_ascii=False, default=str).encode(errors="backslashreplace").decode()
     return text if len(text) <= 80 else f"{text[:77]}..."

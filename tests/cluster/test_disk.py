@@ -82,7 +82,7 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
     assert str(cluster.data_dir(leader)) in text or "data-dir" in text
     assert "8,388,608 are needed" in text
     status = cluster.cli("raft", "status")
-    assert (status.returncode, "accepts no commands" in status.stderr) == (1, True)
+    assert (status.returncode, "accepts no new work" in status.stderr) == (1, True)
     assert cluster.cli("job", "list", check=True).stdout, "reads still work"
     for disk in disks.values():
         disk.remove()
@@ -91,6 +91,35 @@ def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
     assert_no_job_was_lost(cluster, submissions)
     assert running.wait(timeout_s=30).state == "Finished"
     assert "lease_lost" not in cluster.log("e1")
+
+
+def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(executors=1, slots=2, data_dir=tmp_path, master_config=RESERVE)
+    client = cluster.client()
+    canceled, moved = (client.run_command(["sleep", "600"]) for _ in range(2))
+    eventually(lambda: canceled.info().running == moved.info().running == 1)
+    # a schedule that is always due, and cannot fire, must not keep the leader from stopping tasks
+    (tmp_path / "job.toml").write_text('type = "command"\nargv = ["true"]\n')
+    cluster.cli("schedule", "create", "due", "--file", "job.toml", "--cron", "* * * * * *", check=True)
+    for disk in disks.values():
+        disk.leave(5 * MIB)
+    eventually(lambda: all(status.disk == "low" for status in cluster.status().values()))
+    eventually(lambda: "scheduling_paused" in cluster.log(cluster.wait_leader()))
+
+    canceled.cancel()
+    eventually(lambda: canceled.info().state == "Canceled")
+    client.delete(canceled.id)
+    client.drain("e1", deadline_s=0)
+    eventually(lambda: moved.info().running == 0)
+
+    assert "lease_lost" not in cluster.log("e1")
+    for disk in disks.values():
+        disk.leave(MIB)
+    eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))
+    with pytest.raises(TiflowError):  # the rest of the reserve is for elections
+        cluster.client(timeout_s=1.5).cancel(moved.id)
+    for disk in disks.values():
+        disk.remove()
 
 
 def test_a_write_that_fails_on_a_full_disk_loses_nothing(new_cluster: NewCluster):

@@ -28,7 +28,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     ROLE     a learner has lost its data and votes again when it has caught up
     MATCH    last log entry that a follower has on disk
     LAG      entries by which a follower is behind the leader
-    DISK     free space; below raft.disk-reserve-bytes a leader accepts no commands
+    DISK     free space; below raft.disk-reserve-bytes a leader accepts no new work
     CONTACT  time since the last response to the leader
     CLOCK    how far its clock is ahead of the leader's; above 500 ms there is a warning, also for executors
 
@@ -134,7 +134,7 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
     if not leaders:
         return "no leader: an election is in progress; retry in a second"
     if leaders[0].disk in ("low", "full"):
-        return f"the disk of the leader {leaders[0].name} is {_short(leaders[0])}; free space: it accepts no commands"
+        return f"the disk of the leader {leaders[0].name} is {_short(leaders[0])}; free space: it accepts no new work"
     differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
     return "; ".join(differs)
 

@@ -58,7 +58,7 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     election_timeout_max: str = "1s"
     leader_fallback: str = "1s"
     snapshot_entries: int = 50_000
-    #: free disk space below which this master accepts no commands and transfers the leadership
+    #: free disk space below which this master accepts no new work and transfers the leadership
     disk_reserve_bytes: int = 64 << 20
 
     @property

@@ -13,6 +13,7 @@ from tiflow import __version__
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
 from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
+from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
@@ -115,7 +116,9 @@ class ClusterService:
         if schedule.paused or not schedule.next_at_ms:
             return schedule_info(state, schedule)
         coming = fire_times(schedule.cron, schedule.timezone, schedule.next_at_ms - 1)
-        return schedule_info(state, schedule, islice(coming, min(request.times, TIMES_MAX)))
+        # the search for a rare date takes milliseconds
+        times = await offload(lambda: list(islice(coming, min(request.times, TIMES_MAX))))
+        return schedule_info(state, schedule, times)
 
     async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.checkpoints import CheckpointService
+from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.service import Service
@@ -65,8 +66,10 @@ class FrameworkService:
         return info
 
     async def continue_job(self, request: api.ContinueJob, caller: Caller) -> JobInfo:
-        spec, current = self._jobs.with_retry_policy(request.spec), await self._jobs.read()
+        spec = self._jobs.with_retry_policy(request.spec)
         command = SubmitJob(spec, request.token, self._proposer.log_time_ms(request.token_at_ms), caller.name)
+        command = await self._proposer.admit(command)  # first, because the state may change in the meantime
+        current = await self._jobs.read()
         if spec.id in current.jobs:  # a repeated request, or the id is taken
             return await self._submit(replace(command, from_uid=current.jobs[spec.id].from_uid), caller)
         state, old = await self._jobs.find(current, request.from_id)
@@ -94,9 +97,10 @@ class FrameworkService:
 
     async def update_job(self, request: api.UpdateJob, caller: Caller) -> JobChange:
         leader, spec = self._jobs.leader, self._jobs.with_retry_policy(request.spec)
-        check_job(spec)
+        await offload(lambda: check_job(spec))
         state, job = await self._jobs.find(await self._jobs.read(), spec.id)
-        changed, status = changed_keys(job.spec, spec), job_state(state, job)
+        status = job_state(state, job)
+        changed = await offload(lambda: changed_keys(job.spec, spec))
         if state is not self._jobs.state:
             raise FailedPrecondition(
                 f"job {job.id} is archived; `tiflow job submit FILE --from {job.id}` continues it"

@@ -5,7 +5,7 @@ state, proposes the commands that are due, and dispatches what was committed. A 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Any
 
 import structlog
@@ -64,6 +64,7 @@ MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their st
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
 SILENT_S = 3.0  #: an executor without a heartbeat for so long may be dead, although its lease has not expired
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
+KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
 
 log = structlog.get_logger()
@@ -155,6 +156,8 @@ class Leader:
                 await self._schedule()
             except NoSpace as error:
                 log.warning("scheduling_paused", reason=str(error))
+                await self.placing.revoke()  # cancel and drain still work
+                self.orders.send_ended_jobs()
                 await asyncio.sleep(NO_SPACE_PAUSE_S)
 
     async def _schedule(self) -> None:
@@ -435,7 +438,7 @@ class Leader:
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":
-                self._spawn(self._answer_kept(session, list(message.kept.job_uids)))
+                self._spawn(self._answer_kept(session, message.kept.job_uids))
             elif kind == "goodbye":
                 await asyncio.gather(*pending)  # commit the last results first
                 if not session.closed:
@@ -453,12 +456,16 @@ class Leader:
         for session in self.sessions.values():
             session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=[uid], groups=groups)))
 
-    async def _answer_kept(self, session: Session, uids: list[int]) -> None:
-        try:
-            deleted = await self._archive.deleted(uids)
-        except TiflowError:
-            return  # archived jobs are only in the database; the executor asks again
-        self._send_deleted(session, deleted)
+    async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
+        for start in range(0, len(uids), KEPT_AT_ONCE):
+            try:
+                deleted = await self._archive.deleted(list(uids[start : start + KEPT_AT_ONCE]))
+            except TiflowError:
+                return  # archived jobs are only in the database; the executor asks again
+            self._send_deleted(session, deleted)
+            await asyncio.sleep(WAIT_MIN_S)
+            if session.closed:
+                return
 
     @staticmethod
     def _send_deleted(session: Session, uids: list[int]) -> None:

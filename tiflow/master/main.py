@@ -13,7 +13,7 @@ import grpc
 import structlog
 from msgspec.structs import asdict
 
-from tiflow import eventloop
+from tiflow import connections, eventloop
 from tiflow import log as logging_setup
 from tiflow.clock import SystemClock
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
@@ -30,20 +30,21 @@ from tiflow.master.relay import Relay
 from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.service import Service
+from tiflow.master.session_input import session_handler
 from tiflow.master.takeover import take_over
 from tiflow.meta.tables import open_engine
 from tiflow.raft.api import Member
 from tiflow.raft.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.callers import Callers
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.tls import Tls, add_port
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
-from tiflow.web.app import WebServer, build
+from tiflow.web.app import build
 from tiflow.web.members import MemberRoutes
+from tiflow.web.server import WebServer
 
 STOP_GRACE_S = 2.0
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
@@ -77,6 +78,7 @@ class _Master:
     def __init__(self, config: MasterConfig, *, restore: bool) -> None:
         self.config = config
         self.restore = restore
+        self.budget = connections.raise_file_limit()
         self.machine = Machine()
         self.members = _members(config)
         self.tls = _tls(config)
@@ -227,7 +229,8 @@ class _Master:
 
     def _grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(
-            options=SERVER_OPTIONS, interceptors=self.tls.interceptors() if self.tls is not None else []
+            options=[*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", self.budget.grpc)],
+            interceptors=self.tls.interceptors() if self.tls is not None else [],
         )
         cluster = ClusterService(
             self.config.name,
@@ -251,18 +254,21 @@ class _Master:
         callers = Callers(self.tls, [member.address for member in self.members])
         server.add_generic_rpc_handlers((ClientServer(api, callers),))
         relay = Relay(self.config.name, self.raft, self.channels)
-        rpc.add_SessionsServicer_to_server(SessionServer(self.service, relay, callers), server)
+        sessions = SessionServer(self.service, relay, callers)
+        server.add_generic_rpc_handlers((session_handler(sessions.Session),))
         return server
 
     @contextlib.asynccontextmanager
     async def _serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
         host = parse_address(self.config.advertise_addr, "advertise-addr")[0]
-        if not add_port(server, self.config.addr, self.tls, host):
+        if not (port := add_port(server, self.config.addr, self.tls, host)):
             raise FailedPrecondition(_in_use(self.config.addr, "--addr"))
         await server.start()
+        shedding = asyncio.create_task(connections.shed(port, self.budget.grpc))
         try:
             yield
         finally:
+            await _cancel(shedding)
             await server.stop(STOP_GRACE_S / 4)
             await self.channels.close()
 
@@ -283,7 +289,7 @@ class _Master:
             lambda: self.comparison.difference is not None,
             lambda: {"master": self.clock.offsets_ms(), "executor": self.service.executor_clocks_ms()},
         )
-        server = WebServer(app, self.tls)
+        server = WebServer(app, self.tls, self.budget.http)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
             host, port = listener.getsockname()[:2]
@@ -377,7 +383,7 @@ def _listen(address: str, option: str) -> socket.socket:
         raise FailedPrecondition(
             f"{option} = {address}: cannot be bound ({error.strerror}); use an address of this machine"
         ) from None
-    listener.listen(128)
+    listener.listen(socket.SOMAXCONN)
     listener.setblocking(False)
     return listener
 

@@ -88,6 +88,11 @@ class Placing:
                 return False
             return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._looks.cut
 
+    async def revoke(self) -> None:
+        """Tell executors which tasks to stop, without placing others."""
+        async with self._lock:
+            self._orders.revoke(self._proposer.now_ms())
+
     async def _plan_or_fail_jobs(self, now_ms: int) -> PlaceTasks:
         """Return a plan. If planning raises an exception, fail the jobs that cause it and return an empty plan."""
         try:

@@ -3,16 +3,19 @@ the reply to its own command."""
 
 import asyncio
 from collections import deque
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
+
+from msgspec import msgpack
 
 from tiflow.clock import Clock
-from tiflow.errors import NotLeader, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import NoSpace, NotLeader, ResourceExhausted, TiflowError, Unavailable
+from tiflow.master.offload import INLINE_BYTES_MAX, offload
 from tiflow.raft.node import RaftNode
-from tiflow.sched.admission import admit
+from tiflow.sched.admission import admit, ends_work, spec_to_check
 from tiflow.sched.commands import AnyCommand, encode_command, join_commands
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ENTRY_BYTES_MAX
-from tiflow.spec.model import Millis
+from tiflow.spec.model import GroupSpec, JobSpec, Millis
 
 #: maximum number of entries that are proposed but not applied yet
 ENTRIES_IN_FLIGHT_MAX = 4
@@ -24,7 +27,9 @@ WALL_STEP_MAX_MS = 60_000  #: maximum step by which a new term moves log time to
 #: maximum size of the commands in an entry; the rest is for its frame
 _COMMANDS_BYTES_MAX = ENTRY_BYTES_MAX - (64 << 10)
 
-_Pending: TypeAlias = tuple[bytes, asyncio.Future[Any]]  #: an encoded command, and the future of its reply
+#: an encoded command, the future of its reply, and whether it may use the reserve of the disk
+_Pending: TypeAlias = tuple[bytes, asyncio.Future[Any], bool]
+_Command = TypeVar("_Command", bound=AnyCommand)
 
 
 class LogTime:
@@ -72,6 +77,15 @@ class Proposer:
         """Return the time of this master's wall clock, which its entries contain."""
         return self._clock.now_ms()
 
+    async def admit(self, command: _Command) -> _Command:
+        """Check a command like `admission.admit`. Only a spec that is expensive to check suspends the caller, so all
+        other commands keep their order."""
+        state = self._machine.state
+        spec = spec_to_check(state, command)
+        if spec is not None and _is_expensive(spec):
+            return await offload(lambda: admit(state, command))  # it only looks up single, frozen records
+        return admit(state, command)
+
     async def propose(self, command: AnyCommand) -> Any:
         """Propose a client's command, and return the value of the reply once it is applied.
 
@@ -95,11 +109,11 @@ class Proposer:
         if not self._raft.is_leader or self._time is None:
             leader = self._raft.leader
             raise NotLeader(leader.address if leader else None)
-        data = encode_command(admit(self._machine.state, command))
+        data = encode_command(await self.admit(command))
         if len(data) > _COMMANDS_BYTES_MAX:
             raise ResourceExhausted(f"the command must have at most {_COMMANDS_BYTES_MAX} bytes, got {len(data)}")
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._queue.append((data, future))
+        self._queue.append((data, future, ends_work(command)))
         self._queue_bytes += len(data)
         self._start_entry()
         return await future
@@ -130,10 +144,13 @@ class Proposer:
         batch = self._next_batch()
         try:
             if batch:
-                assert self._time is not None
-                entry = join_commands(self.now_ms(), self._clock.now_ms(), [data for data, _ in batch])
-                replies = await self._raft.propose(entry)
-                for (_, future), reply in zip(batch, replies, strict=True):
+                try:
+                    replies = await self._raft.propose(self._entry(batch))
+                except NoSpace as error:
+                    _fail([pending for pending in batch if not pending[2]], error)
+                    batch = [pending for pending in batch if pending[2]]
+                    replies = await self._raft.propose(self._entry(batch), use_reserve=True) if batch else ()
+                for (_, future, _), reply in zip(batch, replies, strict=True):
                     if future.done():
                         continue
                     if reply.error is not None:
@@ -144,21 +161,22 @@ class Proposer:
             self._requeue(batch)
             batch = []
         except TiflowError as error:
-            for _, future in batch:
-                if not future.done():
-                    future.set_exception(type(error)(*error.args) if not isinstance(error, NotLeader) else error)
+            _fail(batch, error)
         finally:
-            for _, future in batch:
+            for _, future, _ in batch:
                 if not future.done():
                     future.cancel()
             self._in_flight -= 1
             self._start_entry()
 
+    def _entry(self, batch: list[_Pending]) -> bytes:
+        return join_commands(self.now_ms(), self._clock.now_ms(), [data for data, _, _ in batch])
+
     def _requeue(self, batch: list[_Pending]) -> None:
         """Return a batch that Raft has refused to the front of the queue, which keeps an executor's events in
         order."""
         self._queue.extendleft(reversed(batch))
-        self._queue_bytes += sum(len(data) for data, _ in batch)
+        self._queue_bytes += sum(len(data) for data, _, _ in batch)
         if not self._backpressure:
             self._backpressure = True
             asyncio.get_running_loop().call_later(RETRY_PAUSE_S, self._resume)
@@ -166,3 +184,16 @@ class Proposer:
     def _resume(self) -> None:
         self._backpressure = False
         self._start_entry()
+
+
+def _fail(batch: list[_Pending], error: TiflowError) -> None:
+    for _, future, _ in batch:
+        if not future.done():
+            future.set_exception(type(error)(*error.args) if not isinstance(error, NotLeader) else error)
+
+
+def _is_expensive(spec: JobSpec | GroupSpec) -> bool:
+    groups = spec.groups if isinstance(spec, JobSpec) else (spec,)
+    return len(msgpack.encode(spec)) > INLINE_BYTES_MAX or any(
+        selector.op == "regex" for group in groups for selector in group.selectors
+    )

@@ -9,12 +9,15 @@ import structlog
 from msgspec import Struct
 
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.rpc.api import METHODS, Request, decode_request, encode
+from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
+from tiflow.rpc.api import METHODS, Request, check_request_size, decode_request, encode
 from tiflow.rpc.callers import FORWARDED, USER
 from tiflow.rpc.channels import Channels, Metadata
 from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.spec.counting import has_more_values
 
 FORWARD_TIMEOUT_S = 15.0
+INLINE_VALUES_MAX = 2_000  #: a request with more values is counted and decoded in a thread
 
 log = structlog.get_logger()
 
@@ -42,10 +45,12 @@ class Api:
 
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
+        current_caller.set(caller.name)
 
         async def work() -> bytes:
+            check_request_size(kind, data)
             self._check_leader(kind)
-            return encode(await self._handlers[kind](decode_request(kind, data), caller))
+            return encode(await self._handlers[kind](await _decode(kind, data), caller))
 
         try:
             reply: bytes = await _guarded(kind, work)
@@ -61,13 +66,15 @@ class Api:
 
     async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncIterator[bytes]:
         """Yield the encoded answers of a streaming method. See `answer`."""
+        current_caller.set(caller.name)
         parts: AsyncIterator[Any] | None = None
 
         async def work() -> bytes | None:
             nonlocal parts
             if parts is None:
+                check_request_size(kind, data)
                 self._check_leader(kind)
-                parts = self._handlers[kind](decode_request(kind, data), caller)
+                parts = self._handlers[kind](await _decode(kind, data), caller)
             part = await anext(parts, None)
             return None if part is None else encode(part)
 
@@ -95,6 +102,12 @@ class Api:
 def method_name(kind: type[Request[Any]]) -> str:
     """Convert the name of a request to that of its method: CancelJob → cancel_job."""
     return re.sub(r"(?<!^)(?=[A-Z])", "_", kind.__name__).lower()
+
+
+async def _decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:
+    if len(data) > INLINE_BYTES_MAX and has_more_values(data, INLINE_VALUES_MAX):
+        return await offload(lambda: decode_request(kind, data))
+    return decode_request(kind, data)
 
 
 async def _guarded(kind: type[Request[Any]], work: Callable[[], Awaitable[Any]]) -> Any:

@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 
 from tiflow import __version__
+from tiflow.connections import HANDSHAKE_S
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.leader import LeaseNotEnded
 from tiflow.master.relay import Relay
@@ -21,7 +22,8 @@ from tiflow.rpc.callers import Callers, was_forwarded
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
     *channel.SERVER_OPTIONS,
-    ("grpc.max_receive_message_length", 32 << 20),  # for Raft's batches; the client API has its own limit
+    ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S * 1_000)),
+    ("grpc.max_receive_message_length", 14 << 20),  # a batch of Raft: 4 MiB, and one more entry of 8 MiB
     ("grpc.max_send_message_length", 32 << 20),
 ]
 

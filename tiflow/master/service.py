@@ -12,6 +12,7 @@ from msgspec.structs import astuple, replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.master.leader import Leader
+from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.state_reader import StateReader, job_not_found
@@ -20,7 +21,6 @@ from tiflow.master.watch import watch_job, watch_rows
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.admission import admit
 from tiflow.sched.commands import (
     AddGroup,
     CancelJob,
@@ -39,7 +39,8 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.model import Group, Job, JobState, Pruned, Story, TaskState, group_spec, job_state
 from tiflow.sched.story import last_steps, steps_of, steps_of_task
 from tiflow.sched.views import newest_rows
-from tiflow.spec.model import MEMBER_RETRY, JobSpec, RetryPolicy
+from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
+from tiflow.spec.rules import Length
 from tiflow.spec.views import (
     EventPage,
     Explanation,
@@ -73,12 +74,13 @@ class Service(StateReader):
         if request.waiter is not None:
             spec = leader.waits.inherit_priority(self.state, request.waiter, spec)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
-        command = admit(self.state, SubmitJob(spec, request.token, token_at_ms, caller.name))
+        command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
         # finish even if the caller disconnects: the lease of the job's client must begin
-        return await asyncio.shield(self._submit(leader, command))
+        return await asyncio.shield(self._submit(self.leader, command))
 
     def with_retry_policy(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the masters' retry policy for tasks that do not set one."""
+        Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
         defaults = MEMBER_RETRY if spec.framework else self._retry
         groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
         return replace(spec, groups=tuple(groups))
@@ -295,10 +297,14 @@ class Service(StateReader):
         ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
         rows = newest_rows(state, job, ended)
         steps = last_steps(state.stories.get(job.uid) or Story(job.uid), ended)
+
+        def texts() -> list[list[str]]:
+            return [item_texts(specs[ranges.group], ranges.start, ranges.stop) for ranges in found]
+
+        has_items = any(spec.items for spec in specs.values())
         tasks = []
-        for ranges in found:
+        for ranges, items in zip(found, await offload(texts) if has_items else texts(), strict=True):
             executor = state.executors.get(ranges.executor or "")
-            items = item_texts(specs[ranges.group], ranges.start, ranges.stop)
             for index in range(ranges.start, ranges.stop):
                 key = (ranges.group, index)
                 step, row = steps.get(key), rows.get(key)
@@ -334,10 +340,11 @@ class Service(StateReader):
     # ---- open jobs
 
     async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
-        leader, uid, drop = self.leader, request.uid, request.drop
+        uid, drop = request.uid, request.drop
         self._record_wait(request.waiter, uid)
         group = replace(request.group, retry=request.group.retry.with_defaults(self._retry))
-        command = admit(self.state, AddGroup(uid, request.number, group, drop))
+        command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
+        leader = self.leader
         leader.placing.place_new(self.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])
         job = await self._proposer.propose(command)
         leader.clients.renew(uid)

@@ -11,6 +11,7 @@ from tiflow.meta.records import JobRow
 from tiflow.sched.model import Executor, Group, Job, JobState, ResultRow, job_state
 from tiflow.sched.state import State
 from tiflow.sched.views import Tasks, job_type, results, task_state, tasks
+from tiflow.spec.counting import has_more_values
 from tiflow.spec.items import item_text, items_slice
 from tiflow.spec.model import Command, GroupSpec, Millis, Python
 from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
@@ -169,7 +170,7 @@ def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
 
 def _item_text(item: Raw) -> str:
     try:
-        return item_text(item)[:ITEM_CHARS]
+        return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
     except ValueError:
         return ""  # a pickle
 

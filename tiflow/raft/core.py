@@ -18,7 +18,7 @@ from pysyncobj.transport import Transport
 
 from tiflow.raft.api import StateMachine
 from tiflow.raft.codec import NO_OP, REGULAR, Message
-from tiflow.raft.disk import is_no_space
+from tiflow.raft.disk import is_no_space, is_shortage
 from tiflow.raft.journal import ENTRY_BYTES_MAX, Journal
 from tiflow.raft.library import FOLLOWER, LEADER, Fatal, Limits, Peer, Timing, now_s
 from tiflow.raft.replication import Replication
@@ -396,11 +396,13 @@ class Core(Replication):
         log.info("raft_snapshot_saved", index=index, log_entries=len(self._journal))
 
     def _on_snapshot_failed(self, error: BaseException) -> None:
-        if is_no_space(error):
+        if is_shortage(error):
             log.error("raft_snapshot_postponed", error=str(error), retry_in_s=SNAPSHOT_RETRY_S)
             self._snapshots.abort()
             self._snapshot_not_before = now_s() + SNAPSHOT_RETRY_S
             self.snapshot_error = error
+            if not is_no_space(error):  # keep it due; on a full disk, each attempt would add a segment to the journal
+                self._bytes_since_snapshot = self._limits.snapshot_bytes
             return
         raise Fatal(f"cannot write the snapshot: {error!r}") from error
 
@@ -420,7 +422,7 @@ class Core(Replication):
         try:
             received = self._snapshots.receive(offset, data, last=last, verified=verified)
         except OSError as error:
-            if not is_no_space(error):
+            if not is_shortage(error):
                 raise
             self._snapshots.discard_incoming()
             return
@@ -428,7 +430,7 @@ class Core(Replication):
         self._SyncObj__sendNextNodeIdx(node, reset=received is None, snapshot_offset=received or 0)
 
     def _install(self, node: Peer, term: int, result: Snapshot | BaseException) -> None:
-        if isinstance(result, OSError) and not is_no_space(result):
+        if isinstance(result, OSError) and not is_shortage(result):
             raise Fatal(f"cannot store the snapshot from {node.id}: {result!r}") from result
         if isinstance(result, BaseException):
             log.error("raft_snapshot_rejected", sender=node.id, error=str(result))

@@ -13,6 +13,7 @@ from typing import Final
 
 import structlog
 
+from tiflow.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
 from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.api import Security
@@ -22,7 +23,7 @@ log = structlog.get_logger()
 MESSAGE_BYTES_MAX: Final = 32 << 20
 TICKET_BYTES: Final = 16
 TIMEOUT_S: Final = 1.0  #: timeout of connecting, and of the TLS handshake with the ticket
-WAITING_MAX: Final = 64  #: limit of connections that have not sent a ticket yet; further ones are closed immediately
+WAITING_MAX: Final = 64  #: limit of connections that have not sent a ticket yet
 BUFFER_BYTES: Final = 1 << 20
 
 
@@ -75,7 +76,7 @@ class Listener:
         host = host.strip("[]")
         try:
             self._socket = socket.create_server(
-                (host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=WAITING_MAX
+                (host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=socket.SOMAXCONN
             )
         except OSError as error:
             raise FailedPrecondition(
@@ -85,24 +86,14 @@ class Listener:
         self.port: int = self._socket.getsockname()[1]
         self._security = security
         self._admit = admit
-        self._waiting = 0
+        self._waiting = ConnectionLimit(WAITING_MAX)
         self._connections: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Accept connections until canceled, then close all of them."""
-        loop = asyncio.get_running_loop()
         try:
-            while True:
-                try:
-                    accepted, _ = await loop.sock_accept(self._socket)
-                except OSError as error:  # too many open files, or the peer has disconnected
-                    log.warning("raft_accept_failed", throttle="raft_accept", error=str(error))
-                    await asyncio.sleep(0.1)
-                    continue
-                if self._waiting >= WAITING_MAX:
-                    accepted.close()
-                    continue
-                task = asyncio.create_task(self._serve(accepted), name="raft-connection")
+            async for accepted, host in accept(self._socket):
+                task = asyncio.create_task(self._serve(accepted, host), name="raft-connection")
                 self._connections.add(task)
                 task.add_done_callback(self._connections.discard)
         finally:
@@ -110,22 +101,19 @@ class Listener:
             for task in self._connections:
                 task.cancel()
 
-    async def _serve(self, accepted: socket.socket) -> None:
+    async def _serve(self, accepted: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(limit=BUFFER_BYTES)
         protocol = asyncio.StreamReaderProtocol(reader)
         connection: Connection | None = None
         try:
-            self._waiting += 1
-            try:
+            with self._waiting.count(host, lambda: disconnect(accepted)):
                 # load the certificate for each connection, because it may have been renewed
                 context = None if self._security is None else self._security.context(server_side=True)
                 async with asyncio.timeout(TIMEOUT_S):
                     transport, _ = await loop.connect_accepted_socket(lambda: protocol, accepted, ssl=context)
                     connection = Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
                     ticket = await reader.readexactly(TICKET_BYTES)
-            finally:
-                self._waiting -= 1
             await self._admit(ticket, connection)
         except (OSError, EOFError) as error:  # a failed handshake and a timeout raise OSError
             log.debug("raft_connection_refused", throttle="raft_handshake", error=repr(error))

@@ -1,8 +1,8 @@
 """Monitoring of the free disk space for the log.
 
 A member keeps a reserve. When less space is free, it rejects proposals and gives up leadership, but there is still
-room for votes and for entries from a leader. The writer thread measures the free space before each write, and the
-event loop reads `DiskGuard.space`.
+room for votes and for entries from a leader. Proposals that end work may use three quarters of the reserve. The
+writer thread measures the free space before each write, and the event loop reads `DiskGuard.space`.
 """
 
 import errno
@@ -32,6 +32,11 @@ class DiskSpace(Struct, frozen=True, kw_only=True):
     def short(self) -> bool:
         return self.state != "ok"
 
+    @property
+    def exhausted(self) -> bool:
+        """Whether even proposals that may use the reserve are rejected."""
+        return self.state == "full" or self.free_bytes < self.reserve_bytes // 4
+
     def refusal(self, directory: Path) -> str:
         return (
             f"data-dir = {directory}: has {self.free_bytes:,} bytes free, but {self.reserve_bytes:,} are needed "
@@ -60,3 +65,8 @@ class DiskGuard:
 
 def is_no_space(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno in NO_SPACE
+
+
+def is_shortage(error: BaseException) -> bool:
+    """Whether space or open files were lacking, so that a later attempt may succeed."""
+    return isinstance(error, OSError) and error.errno in {*NO_SPACE, errno.EMFILE, errno.ENFILE}

@@ -17,11 +17,11 @@ import msgspec
 import structlog
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft import raft_pb2_grpc
 from tiflow.raft.api import Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import Core
 from tiflow.raft.disk import DiskGuard
+from tiflow.raft.handlers import RaftHandlers
 from tiflow.raft.handshake import Greeting
 from tiflow.raft.identity import (
     FILE_NAME,
@@ -106,7 +106,7 @@ class Driver:
     def add_to_server(self, server: grpc.aio.Server) -> None:
         """Serve the streams of the peers on `server`. Call this before `server.start()`. The server needs
         `transport.SERVER_OPTIONS`; otherwise it rejects snapshots and large entries."""
-        raft_pb2_grpc.add_RaftServicer_to_server(self._servicer, server)  # type: ignore[no-untyped-call]
+        server.add_generic_rpc_handlers((RaftHandlers(self._servicer),))
 
     async def start(self) -> None:
         """Recover the state from disk and start the member. Returns before a leader is elected.

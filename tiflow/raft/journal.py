@@ -32,7 +32,7 @@ import pysyncobj.syncobj
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.disk import DiskSpace, is_no_space
+from tiflow.raft.disk import DiskSpace, is_no_space, is_shortage
 
 MAGIC: Final = b"TIFLOGv1"
 ENTRY_BYTES_MAX: Final = 8 << 20
@@ -231,7 +231,7 @@ class JournalFile:
             self._create(number, b"".join(_encode(record, 0) for record in records))
         except OSError as error:
             path = self._path(number)
-            if not is_no_space(error) or path.exists():
+            if not is_shortage(error) or path.exists():
                 raise
             path.with_suffix(".tmp").unlink(missing_ok=True)
             return  # continue in the current segment, which contains all these records

@@ -36,6 +36,7 @@ log = structlog.get_logger()
 PROPOSALS_MAX: Final = 10_000
 PROPOSALS_BYTES_MAX: Final = 64 << 20
 TRANSFER_TIMEOUT_S: Final = 3.0
+HANDOVER_PAUSE_S: Final = 1.0  # time without new entries, in which a follower with enough space takes over
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
 
 
@@ -66,6 +67,7 @@ class RaftNode(Driver):
         self._applied_seen = 0
         self._proposed_bytes = 0
         self._transferring = False
+        self._transfer_began_s = 0.0
         self._handover: asyncio.Task[None] | None = None
         self._barrier_waiting: list[asyncio.Future[int]] = []
         self._round: _Round | None = None
@@ -104,19 +106,23 @@ class RaftNode(Driver):
         """Register a callback that is called after each tick in which entries were applied."""
         self._on_applied.append(callback)
 
-    async def propose(self, entry: bytes) -> Any:
+    async def propose(self, entry: bytes, *, use_reserve: bool = False) -> Any:
         """Replicate `entry` and return the state machine's reply, once a majority has the entry on disk and this
-        leader has applied it.
+        leader has applied it. With `use_reserve`, a nearly full disk accepts the entry, too.
 
         Raises OutcomeUnknown if leadership was lost in the meantime. After any other error the entry was not logged:
         NotLeader, NoSpace (the disk is nearly full), ResourceExhausted (too large, or too many pending entries).
         """
         if len(entry) > ENTRY_BYTES_MAX:
             raise ResourceExhausted(f"the entry must have at most {ENTRY_BYTES_MAX} bytes, got {len(entry)}")
-        leads = self.is_leader
-        if leads and self._journal.space.short:
-            raise NoSpace(self._journal.space.refusal(self._directory))
-        if not leads or self._transferring:
+        leads, space = self.is_leader, self._journal.space
+        if leads and space.short:
+            if space.exhausted or not use_reserve:
+                raise NoSpace(space.refusal(self._directory))
+            # if all disks are short, one transfer after the other is refused: entries only wait for the start of each
+            if self._transferring and self._loop.time() < self._transfer_began_s + HANDOVER_PAUSE_S:
+                raise ResourceExhausted("the leadership is being transferred; retry later")
+        elif not leads or self._transferring:
             raise NotLeader(None if self._transferring else self._leader_address())
         if self._core.outstanding >= PROPOSALS_MAX or self._proposed_bytes + len(entry) > PROPOSALS_BYTES_MAX:
             raise ResourceExhausted(
@@ -193,7 +199,7 @@ class RaftNode(Driver):
             raise Unavailable("no peer is connected" if to is None else f"{to} is not connected")
         target = max(candidates, key=lambda peer: (core.match_index(peer), str(peer.id)))
         deadline = self._loop.time() + TRANSFER_TIMEOUT_S
-        self._transferring = True
+        self._transferring, self._transfer_began_s = True, self._loop.time()
         asked = False
         try:
             # this member becomes a follower when it learns of the new term, and learns the new leader later

@@ -3,6 +3,7 @@
 from typing import Final
 
 from tiflow.raft.codec import BadMessage, Message
+from tiflow.raft.disk import is_shortage
 from tiflow.raft.election import Election
 from tiflow.raft.journal import Entry
 from tiflow.raft.library import LEADER, Fatal, Limits, Peer, now_s
@@ -209,7 +210,12 @@ class Replication(Election):
         return entries
 
     def _send_snapshot(self, peer: Peer, *, heartbeat: bool) -> None:
-        transfer = self._snapshots.transfer(peer.id)
+        try:
+            transfer = self._snapshots.transfer(peer.id)
+        except OSError as error:
+            if is_shortage(error):
+                return  # the next heartbeat tries again
+            raise
         if transfer is None:
             raise Fatal(f"the log begins at entry {self._journal.first_index}, but there is no snapshot")
         sent = not heartbeat

@@ -15,7 +15,8 @@ from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_ar
 from msgspec import Meta, Struct, msgpack
 
 from tiflow.errors import Internal, InvalidArgument
-from tiflow.spec.model import DEFAULT_PROJECT, GroupSpec, JobSpec, Millis
+from tiflow.spec.counting import VALUES_MAX, has_more_values
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.views import (
     Checkpoint,
@@ -207,7 +208,8 @@ class AddGroup(Request[PoolInfo], frozen=True):
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the added group, from 1 on
     group: GroupSpec
-    drop: tuple[Text, ...] = ()  #: ended groups whose results were read
+    #: ended groups whose results were read
+    drop: Annotated[tuple[Annotated[str, Meta(max_length=128)], ...], Meta(max_length=POOL_GROUPS_MAX)] = ()
     waiter: Task | None = None
 
 
@@ -434,16 +436,26 @@ def path(kind: type[Request[Any]]) -> str:
     return f"/{SERVICE}/{kind.__name__}"
 
 
-def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
-    """Decode a request. Raises InvalidArgument, which names the field."""
+def check_request_size(kind: type[Request[Any]], data: bytes) -> None:
+    """Raise InvalidArgument if an encoded request is too large."""
     if len(data) > REQUEST_BYTES_MAX:
         raise InvalidArgument(f"{kind.__name__}: must have at most {REQUEST_BYTES_MAX} bytes, got {len(data)}")
+
+
+def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
+    """Decode a request. Raises InvalidArgument, which names the field."""
+    check_request_size(kind, data)
+    if has_more_values(data):
+        raise InvalidArgument(
+            f"{kind.__name__}: must have at most {VALUES_MAX} keys and values in all lists and tables together; pass "
+            "long lists as items or in files"
+        )
     try:
         request: Request[Any] = _decoder(kind)(data)
     except (ValueError, RecursionError) as error:
         text, _, at = str(error).partition(" - at `$")
         key = at.strip(".`") or kind.__name__
-        raise InvalidArgument(f"{key}: {text[:1].lower()}{text[1:]}") from None
+        raise InvalidArgument(f"{key}: {text[:1].lower()}{text[1:500]}") from None
     return request
 
 

@@ -25,7 +25,7 @@ LEADER_KEY = "tiflow-leader"  #: key in the trailing metadata for the leader's a
 
 async def abort(context: Any, error: TiflowError) -> NoReturn:
     """End a call on a grpc.aio server with an error."""
-    details = " ".join(str(error).split()) or type(error).__name__
+    details = " ".join(str(error)[: 10 * DETAILS_BYTES_MAX].split()) or type(error).__name__
     if len(data := details.encode(errors="replace")) > DETAILS_BYTES_MAX:
         details = f"{data[:DETAILS_BYTES_MAX].decode(errors='ignore')} …"
     await context.abort(grpc.StatusCode[error.code], details, trailing_metadata(error))

@@ -15,15 +15,26 @@ from tiflow.sched.commands import (
     AddGroup,
     AnyCommand,
     AskOnce,
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
     DrainExecutor,
+    ExpireExecutor,
+    ExpireJob,
     FireSchedule,
+    PruneJobs,
     PutSchedule,
     RegisterExecutor,
     RestoreJob,
     RetryTasks,
     SetProject,
     StartWorkers,
+    StopWorkers,
     SubmitJob,
+    TaskEvents,
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
@@ -36,7 +47,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ERROR_CHARS_MAX, LABEL_CHARS_MAX, MASTER_GROUP, Framework, GroupSpec, JobSpec
 from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length, check_fields, check_id
-from tiflow.spec.validate import check_group, check_job, check_resources, check_size
+from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
 LIMITS = ClusterLimits()  #: limits of this release; its leader writes them into the state
 
@@ -58,6 +69,43 @@ def admit(state: State, command: _Command) -> _Command:
         return command
     admitted: _Command = check(state, command)
     return admitted
+
+
+def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | None:
+    """Return the spec that `admit` would check, which is the only part of it that can take long."""
+    if type(command) not in _CHECKS or getattr(command, "spec_bytes", False):
+        return None
+    match command:
+        case SubmitJob(spec=spec) | RestoreJob(spec=spec) | PutSchedule(spec=spec):
+            return spec
+        case AddGroup(group=group) | StartWorkers(group=group) | UpdateJob(master=group):
+            return group
+        case AskOnce():
+            return spec_to_check(state, command.command)
+        case FireSchedule() | TriggerSchedule() if command.name in state.schedules:
+            return spec_of_run(state.schedules[command.name], command)
+    return None
+
+
+def ends_work(command: AnyCommand) -> bool:
+    """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
+    return type(command.command if type(command) is AskOnce else command) in _ENDING
+
+
+_ENDING = {
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
+    DrainExecutor,
+    ExpireExecutor,
+    ExpireJob,
+    PruneJobs,
+    StopWorkers,
+    TaskEvents,  # their number is limited, because no more tasks are placed
+}
 
 
 def _submit_job(_state: State, command: SubmitJob) -> SubmitJob:
@@ -94,6 +142,7 @@ def _add_group(_state: State, command: AddGroup) -> AddGroup:
 
 def _check_added(group: GroupSpec) -> int:
     """Check the spec of a group that is added to an open job, and return its size in bytes."""
+    check_regex_count((group,))
     check_group(group)
     if group.after:
         reason = "is not supported for a group of an open job; add the group when the other groups have ended"

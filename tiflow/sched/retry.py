@@ -4,6 +4,7 @@ An ended framework job continues: its job master and its workers start new attem
 earlier ones. Workers that have succeeded, or that the job master had stopped, do not run again.
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -63,12 +64,13 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
 
 def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: RetryTasks) -> Job:
     """Let the selected members of a running job that wait after a failure start now, as after their first failure."""
+    ranges = _merged(command.tasks)
     for group in groups:
         if command.group not in ("", group.name):
             continue
         for retry in tuple(draft.state.retries.get((job.uid, group.name), {}).values()):
             whole = (1 << (retry.stop - retry.index)) - 1
-            chosen = whole & (_bits(command.tasks, retry.index) if command.tasks else whole)
+            chosen = whole & (_bits(ranges, retry.index) if command.tasks else whole)
             due_at_ms = min(retry.due_at_ms, draft.state.now_ms)
             for bits, changed in (
                 (whole & ~chosen, retry),
@@ -119,6 +121,7 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
     `without_stopped`: tasks that were canceled before the job ended remain canceled, too."""
     key, now_ms = (group.uid, group.name), draft.state.now_ms
     failed = canceled = 0
+    ranges = _merged(ranges)
     for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
         first = chunk * CHUNK_TASKS
         ended = draft.chunk((*key, chunk))
@@ -133,10 +136,22 @@ def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *,
     return replace(group, closed=False, held=False, was_skipped=False, failed=failed, revoked=canceled)
 
 
+def _merged(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the same tasks as sorted ranges that do not overlap, so that each chunk only reads its own ranges."""
+    merged: list[tuple[int, int]] = []
+    for start, stop in sorted(ranges):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(merged[-1][1], stop))
+        else:
+            merged.append((start, stop))
+    return merged
+
+
 def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:
-    """Return which tasks of the chunk that starts with task `first` are in the ranges, as a bit set."""
+    """Return which tasks of the chunk that starts with task `first` are in the merged ranges, as a bit set."""
     bits = 0
-    for start, stop in ranges:
+    begin = max(bisect_right(ranges, (first,)) - 1, 0)
+    for start, stop in ranges[begin : bisect_right(ranges, (first + CHUNK_TASKS,))]:
         low, high = max(start - first, 0), min(stop - first, CHUNK_TASKS)
         if low < high:
             bits |= (1 << high) - (1 << low)

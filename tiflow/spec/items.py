@@ -4,6 +4,7 @@ Only clients and workers decode items. Masters cut ranges out of the blocks by c
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -11,6 +12,7 @@ import msgspec
 from msgspec import json, msgpack
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
 
@@ -83,14 +85,22 @@ def check_items(blocks: Sequence[bytes], key: str) -> None:
 def check_texts(blocks: Sequence[bytes], key: str) -> None:
     """Raise InvalidField for items that cannot be inserted into a command."""
     for position, block in enumerate(blocks):
-        try:
-            json.encode(msgpack.decode(block))  # much faster than checking each item
-        except (TypeError, ValueError, RecursionError):
-            for index, item in enumerate(_decode_raw(block), start=position * ITEMS_PER_BLOCK):
-                try:
-                    item_text(item)
-                except ValueError as error:
-                    raise InvalidField(f"{key}[{index}]", str(error)) from None
+        if not has_more_values(block):
+            with suppress(TypeError, ValueError, RecursionError):
+                json.encode(msgpack.decode(block))  # much faster than checking each item
+                continue
+        for index, item in enumerate(_decode_raw(block), start=position * ITEMS_PER_BLOCK):
+            check_values(item, f"{key}[{index}]")
+            try:
+                item_text(item)
+            except ValueError as error:
+                raise InvalidField(f"{key}[{index}]", str(error)) from None
+
+
+def check_values(data: bytes | msgspec.Raw, key: str) -> None:
+    """Raise InvalidField if a master would need too long to decode the data."""
+    if has_more_values(data):
+        raise InvalidField(key, f"must have at most {VALUES_MAX} keys and values; pass the name of a file instead")
 
 
 def is_value(data: bytes) -> bool:

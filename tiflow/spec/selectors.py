@@ -4,6 +4,7 @@ The leader's only thread matches regular expressions that users wrote. No patter
 RE2 matches in linear time, and large patterns are refused.
 """
 
+import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -21,6 +22,10 @@ REGEXES_KEPT = 1_024  #: cached patterns
 VERDICTS_KEPT = 200_000  #: cached matches of all patterns together
 LABELS_KEPT = 20_000  #: cached matches per pattern: twice the maximum number of executors
 REGEX_SIZE_MAX = 300  #: instructions of a compiled pattern; a match takes at most this many steps per character
+UNICODE_CLASSES_MAX = 4  #: per pattern; each takes up to 0.3 ms to parse
+REPETITIONS_MAX = 2_000  #: sum of the counts in a pattern, which RE2 expands before it checks the size
+#: memory for checking a pattern, enough for 1,300 instructions. The time to compile can be quadratic in their number
+_CHECK_BYTES = 16 << 10
 
 
 def matches(selectors: tuple[Selector, ...], labels: Mapping[str, str]) -> bool:
@@ -47,28 +52,39 @@ def check_regex(field: str, pattern: str) -> None:
     """
     if not 1 <= len(pattern) <= REGEX_CHARS_MAX:
         raise InvalidField(field, f"the regex must have 1 to {REGEX_CHARS_MAX} characters, got {len(pattern)}")
+    if (classes := pattern.lower().count(r"\p")) > UNICODE_CLASSES_MAX:
+        reason = f"must have at most {UNICODE_CLASSES_MAX} Unicode classes, got {classes}; use ranges of characters"
+        raise InvalidField(field, f"the regex {pattern[:80]!r} {reason}")
+    if sum(map(int, re.findall(r"[{,]([0-9]+),?}", pattern.replace(r"\x{", "")))) > REPETITIONS_MAX:
+        raise _too_large(field, pattern, "more")
     try:
-        size = _compile(pattern).programsize
+        size = _compile(pattern, _CHECK_BYTES).programsize
     except (re2.error, UnicodeError) as error:
+        if "too large" in _text(error):
+            raise _too_large(field, pattern, "more") from None
         raise InvalidField(field, f"the regex {pattern[:80]!r} does not compile (RE2): {_text(error)}") from None
     if size > REGEX_SIZE_MAX:
-        raise InvalidField(
-            field,
-            f"the regex {pattern[:80]!r} must compile to at most {REGEX_SIZE_MAX} instructions, got {size}; use "
-            "fewer or smaller repetitions",
-        )
+        raise _too_large(field, pattern, str(size))
 
 
-def _compile(pattern: str) -> Any:
-    return re2.compile(pattern, _options())
+def _too_large(field: str, pattern: str, size: str) -> InvalidField:
+    return InvalidField(
+        field,
+        f"the regex {pattern[:80]!r} must compile to at most {REGEX_SIZE_MAX} instructions, got {size}; use "
+        "fewer or smaller repetitions",
+    )
 
 
-@lru_cache(1)
-def _options() -> Any:
+def _compile(pattern: str, memory_bytes: int = 1 << 20) -> Any:
+    return re2.compile(pattern, _options(memory_bytes))
+
+
+@lru_cache(2)
+def _options(memory_bytes: int) -> Any:
     options = re2.Options()
     options.log_errors = False
     options.never_capture = True
-    options.max_mem = 1 << 20
+    options.max_mem = memory_bytes
     return options
 
 

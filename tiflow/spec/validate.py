@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.items import check_items, check_texts, items_count
+from tiflow.spec.items import check_items, check_texts, check_values, items_count
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
@@ -30,6 +30,10 @@ from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.selectors import check_regex
 from tiflow.spec.sources import STDLIB
 
+REGEXES_MAX = 16  #: different patterns per job; a new leader compiles all of them in one plan
+FUNCTION_CHARS_MAX = 1_000
+PATH_CHARS_MAX = 4_096
+
 
 def check_job(spec: JobSpec) -> int:
     """Check a job, and return the size of its encoding in bytes.
@@ -43,6 +47,7 @@ def check_job(spec: JobSpec) -> int:
         Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
     if not spec.groups and not spec.open:
         raise InvalidField("groups", "a job needs at least one group of tasks")
+    check_regex_count(spec.groups)
     places = {group.name: _at(spec, position) for position, group in enumerate(spec.groups)}
     for position, group in enumerate(spec.groups):
         check_group(group, _at(spec, position))
@@ -55,6 +60,14 @@ def check_job(spec: JobSpec) -> int:
     if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
     return check_size(spec)
+
+
+def check_regex_count(groups: Sequence[GroupSpec]) -> None:
+    """Raise InvalidField if the groups have too many regular expressions."""
+    count = len({tuple(one.values) for group in groups for one in group.selectors if one.op == "regex"})
+    if count > REGEXES_MAX:
+        reason = f"must have at most {REGEXES_MAX} different regexes, got {count}; list the values with `in` instead"
+        raise InvalidField("selectors", reason)
 
 
 def _at(spec: JobSpec, position: int) -> str:
@@ -103,7 +116,7 @@ def _check_work(group: GroupSpec, at: str) -> None:
             if not name or "=" in name:
                 raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
     elif isinstance(work, Python):
-        if not work.pickled and not _is_function(work.function):
+        if not work.pickled and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
@@ -112,6 +125,8 @@ def _check_work(group: GroupSpec, at: str) -> None:
             raise InvalidField(f"{at}functions", "calls need functions and items")
     elif bool(group.items) != bool(work.kind):
         raise InvalidField(f"{at}items", "must be set for workers, as their configs, and not for a job master")
+    elif not work.kind:
+        check_values(work.config, f"{at}config")
 
 
 _is_function = re.compile(r"{0}(\.{0})*:{0}(\.{0})*".format(r"[^\W\d]\w*")).fullmatch
@@ -165,6 +180,7 @@ def _check_outputs(group: GroupSpec, at: str) -> None:
             f"{at}outputs", "are kept from the task's own directory, so cwd cannot be set; remove one of them"
         )
     for pattern in group.outputs:
+        Length(0, PATH_CHARS_MAX).check(f"{at}outputs", pattern)
         if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
             raise InvalidField(
                 f"{at}outputs", "must be a relative pattern below the task's directory, for example *.csv", pattern
@@ -184,7 +200,7 @@ def _check_final(group: GroupSpec, at: str) -> None:
             reason = "must be between 1 and 255, or between -64 and -1 for a signal"
             raise InvalidField(f"{at}final_exit_codes", reason, code)
     for error in errors:
-        if not error.isidentifier() or len(error) > 128:
+        if len(error) > 128 or not error.isidentifier():
             raise InvalidField(
                 f"{at}final_errors", "must be the name of an exception type, for example ValueError", error
             )

@@ -1,10 +1,8 @@
 """The HTTP server at `--http-addr`: health, readiness, metrics, and the routes of job masters."""
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Any
 
-import uvicorn
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -17,7 +15,6 @@ from starlette.routing import Route
 from tiflow.log import dropped_lines
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.tls import Tls
 from tiflow.sched.model import job_state
 from tiflow.sched.state import State
 from tiflow.web.members import METHODS, MemberRoutes
@@ -186,25 +183,3 @@ def build(
             Route("/api/v1/jobs/{id}/{path:path}", member, methods=METHODS),
         ]
     )
-
-
-class WebServer(uvicorn.Server):
-    """uvicorn without its signal handlers, since the main function of the process decides when to stop."""
-
-    def __init__(self, app: Starlette, tls: Tls | None = None) -> None:
-        super().__init__(
-            uvicorn.Config(
-                app,
-                log_config=None,
-                access_log=False,
-                lifespan="off",
-                timeout_graceful_shutdown=2,
-                # clients need no certificate, because those that read metrics or check health usually have none
-                ssl_certfile=tls.cert_path if tls is not None else None,
-                ssl_keyfile=tls.key_path if tls is not None else None,
-            )
-        )
-
-    @contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        yield

@@ -4,7 +4,7 @@ import socket
 
 from starlette.applications import Starlette
 
-from tiflow.web.app import WebServer
+from tiflow.web.server import WebServer
 
 
 async def test_the_server_does_not_change_signal_handlers():

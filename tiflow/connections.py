@@ -1,0 +1,127 @@
+"""Limits on incoming connections, so that callers can use up neither the open files of a process nor a port."""
+
+import asyncio
+import os
+import resource
+import socket
+import struct
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import structlog
+from msgspec import Struct
+
+HANDSHAKE_S: Final = 5.0  #: time limit for the TLS handshake and the first headers of a connection
+FILES_MAX: Final = 65_536  #: connections need memory, too, so a higher limit of open files is not used for them
+#: open files for the log, snapshots and the database (128), and for direct connections of Raft
+FILES_RESERVED: Final = 200
+HTTP_MAX: Final = 1_024
+KEPT_PER_HOST: Final = 16  #: connections of each host that `shed` never closes
+SHED_INTERVAL_S: Final = 1.0
+ACCEPT_PAUSE_S: Final = 0.1
+_BYTES_RECEIVED: Final = struct.Struct("128xQ")  #: tcpi_bytes_received of Linux's struct tcp_info
+
+log = structlog.get_logger()
+
+
+class Budget(Struct, frozen=True):
+    """The maximum numbers of incoming connections of a master."""
+
+    grpc: int
+    http: int
+
+
+def raise_file_limit() -> Budget:
+    """Raise the limit of open files to the hard limit, and divide it. An eighth is left for outgoing connections."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    files = max(min(hard, FILES_MAX) - FILES_RESERVED, 2 * KEPT_PER_HOST)
+    return Budget(grpc=files * 3 // 4, http=min(files // 8, HTTP_MAX))
+
+
+async def accept(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
+    """Yield new connections and their hosts, at most one per iteration of the event loop."""
+    failing = False
+    while True:
+        try:
+            accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+        except OSError as error:  # too many open files, or the peer has disconnected
+            if not failing:
+                log.warning("accept_failed", port=listener.getsockname()[1], error=str(error))
+            failing = True
+            await asyncio.sleep(ACCEPT_PAUSE_S)
+        else:
+            failing = False
+            yield accepted, address[0]
+            await asyncio.sleep(0)
+
+
+def disconnect(connection: socket.socket) -> None:
+    """End a connection, but leave its descriptor to its owner, which reads the end of the stream and closes it."""
+    with suppress(OSError):  # it has ended already
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+class ConnectionLimit:
+    """Limits the connections of a port. If there are too many, the oldest one of the host with the most is closed.
+    Refusing the new one instead would let a single host lock out all others."""
+
+    def __init__(self, connections_max: int) -> None:
+        self._connections_max = connections_max
+        self._hosts: dict[str, list[Callable[[], None]]] = {}
+
+    @contextmanager
+    def count(self, host: str, close: Callable[[], None]) -> Iterator[None]:
+        """Count a connection during the block. `close` is called if it has to make room."""
+        self._hosts.setdefault(host, []).append(close)
+        if sum(map(len, self._hosts.values())) > self._connections_max:
+            max(self._hosts.values(), key=len).pop(0)()
+        try:
+            yield
+        finally:
+            if close in self._hosts.get(host, ()):
+                self._hosts[host].remove(close)
+            if not self._hosts.get(host):
+                self._hosts.pop(host, None)
+
+
+async def shed(port: int, connections_max: int) -> None:
+    """Keep a quarter of the connections of a gRPC port free, until canceled. The host with the most connections loses
+    those that have sent the least.
+
+    gRPC accepts connections itself and only limits their total, so they are found among the open files.
+    """
+    while True:
+        await asyncio.sleep(SHED_INTERVAL_S)
+        with suppress(OSError):  # no file can be opened at the moment
+            await asyncio.to_thread(_shed, port, connections_max * 3 // 4)
+
+
+def _shed(port: int, kept: int) -> None:
+    descriptors = os.listdir("/proc/self/fd")
+    if len(descriptors) <= kept:
+        return
+    hosts: dict[str, list[tuple[int, int, Any]]] = {}
+    for descriptor in map(int, descriptors):
+        with suppress(OSError), _borrowed(descriptor) as found:  # OSError: not a TCP connection
+            info = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+            if found.getsockname()[1] == port:
+                peer = found.getpeername()
+                (received,) = _BYTES_RECEIVED.unpack(info.ljust(_BYTES_RECEIVED.size))
+                hosts.setdefault(peer[0], []).append((received, descriptor, peer))
+    ranked = sorted(pair for of_host in hosts.values() for pair in enumerate(sorted(of_host, reverse=True)))
+    for rank, (_, descriptor, peer) in ranked[kept:]:
+        # check a duplicate, because gRPC may close and reuse the descriptor at any time
+        with suppress(OSError), _borrowed(descriptor) as found, socket.socket(fileno=os.dup(found.fileno())) as copy:
+            if rank >= KEPT_PER_HOST and copy.getpeername() == peer:
+                disconnect(copy)
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+    found = socket.socket(fileno=descriptor)
+    try:
+        yield found
+    finally:
+        found.detach()

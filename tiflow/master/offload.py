@@ -1,0 +1,37 @@
+"""A thread for computations whose duration a caller controls, so that the event loop continues in the meantime."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+T = TypeVar("T")
+
+INLINE_BYTES_MAX = 16 << 10  #: input that is processed in the event loop, in a few milliseconds at worst
+SWITCH_INTERVAL_S = 0.000_2
+
+#: name of the caller of the current request. Callers take turns, so that a flood mostly delays its own sender
+current_caller: ContextVar[str] = ContextVar("current_caller", default="")
+
+_turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+_thread = ThreadPoolExecutor(1, thread_name_prefix="offload")  # more threads would only compete with the event loop
+
+
+async def offload(work: Callable[[], T]) -> T:
+    """Run `work` in the thread. It must not change shared data. Its calls of C code hold the GIL, so each must
+    be short."""
+    async with _turns.setdefault(current_caller.get(), asyncio.Lock()):
+        return await asyncio.get_running_loop().run_in_executor(_thread, _run, work)
+
+
+def _run(work: Callable[[], T]) -> T:
+    # the event loop waits this long for the GIL after each of its system calls; the default is 5 ms
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    try:
+        return work()
+    finally:
+        sys.setswitchinterval(before_s)

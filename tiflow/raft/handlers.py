@@ -1,0 +1,47 @@
+"""The gRPC handlers of Raft. Unlike generated ones, they parse large messages only after a caller's Hello."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import DecodeError, Message
+
+from tiflow.raft import raft_pb2 as pb
+from tiflow.raft.transport import HELLO_BYTES_MAX, RaftServicer
+
+_FIRST_BYTES_MAX: Final = 2 * HELLO_BYTES_MAX
+
+
+class RaftHandlers(grpc.GenericRpcHandler):  # type: ignore[misc]
+    def __init__(self, servicer: RaftServicer) -> None:
+        self._servicer = servicer
+
+    def service(self, call: Any) -> Any:
+        if call.method == "/tiflow.raft.v1.Raft/Introduce":
+            return grpc.unary_unary_rpc_method_handler(
+                self._servicer.Introduce, _parser(pb.Hello), pb.Introduction.SerializeToString
+            )
+        if call.method == "/tiflow.raft.v1.Raft/Stream":
+            return grpc.stream_stream_rpc_method_handler(
+                self._servicer.Stream, _parser(pb.Batch), pb.Batch.SerializeToString
+            )
+        return None
+
+
+def _parser(kind: type[Message]) -> Callable[[bytes], Message]:
+    """Return the parser for one call. A first message that is invalid or too large becomes an empty one, which the
+    transport refuses; gRPC would log an exception with its traceback."""
+    first = True
+
+    def parse(data: bytes) -> Message:
+        nonlocal first
+        if not first:
+            return kind.FromString(data)
+        first = False
+        if len(data) <= _FIRST_BYTES_MAX:
+            with suppress(DecodeError):
+                return kind.FromString(data)
+        return kind()
+
+    return parse

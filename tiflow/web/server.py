@@ -1,0 +1,162 @@
+"""uvicorn with limits on the number of connections, on their time, and on the input that is parsed at once."""
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+import uvicorn
+from starlette.applications import Starlette
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
+from tiflow.rpc.tls import Tls
+
+REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
+HEADERS_BYTES_MAX: Final = 8 << 10
+SLICE_BYTES: Final = 2 << 10  #: input per iteration of the event loop; in chunks of one byte it takes 4 ms to parse
+UNPARSED_BYTES_MAX: Final = 2 << 20
+
+
+class WebServer(uvicorn.Server):
+    """Accepts connections itself, because uvicorn only learns of a connection after its TLS handshake."""
+
+    def __init__(self, app: Starlette, tls: Tls | None = None, connections_max: int = HTTP_MAX) -> None:
+        super().__init__(
+            uvicorn.Config(
+                app,
+                log_config=None,
+                log_level="error",  # it would warn about each invalid request
+                access_log=False,
+                lifespan="off",
+                ws="none",
+                timeout_graceful_shutdown=2,
+                h11_max_incomplete_event_size=HEADERS_BYTES_MAX,
+                # clients need no certificate, because those that read metrics or check health usually have none
+                ssl_certfile=tls.cert_path if tls is not None else None,
+                ssl_keyfile=tls.key_path if tls is not None else None,
+            )
+        )
+        self._limit = ConnectionLimit(connections_max)
+        self._parsing = asyncio.Lock()
+        self._accepting: list[asyncio.Task[None]] = []
+        self._serving: set[asyncio.Task[None]] = set()
+
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Install no signal handlers, since the main function of the process decides when to stop."""
+        yield
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets=[])
+        self._accepting = [asyncio.create_task(self._accept(listener)) for listener in sockets or ()]
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        await _cancel(*self._accepting)
+        await super().shutdown(sockets)
+        await _cancel(*self._serving)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        async for accepted, host in accept(listener):
+            task = asyncio.create_task(self._serve_connection(accepted, host))
+            self._serving.add(task)
+            task.add_done_callback(self._serving.discard)
+
+    async def _serve_connection(self, accepted: socket.socket, host: str) -> None:
+        connection = _Connection(self, accepted)
+        try:
+            with self._limit.count(host, connection.abort), suppress(OSError):  # OSError: the handshake has failed
+                await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=self.config.ssl)
+                await connection.parse(self._parsing)
+        finally:
+            connection.abort()
+
+
+class _Connection(H11Protocol):
+    """A connection that always has a deadline, and whose input waits for `parse`."""
+
+    def __init__(self, server: WebServer, accepted: socket.socket) -> None:
+        super().__init__(server.config, server.server_state, {})
+        self._socket = accepted
+        self._unparsed = bytearray()
+        self._changed = asyncio.Event()
+        self._open = False
+        self._deadline = self.loop.call_later(HANDSHAKE_S, self.abort)
+
+    async def parse(self, turn: asyncio.Lock) -> None:
+        """Parse the input until the connection ends. All connections take turns."""
+        while self._open:
+            if not self._unparsed or self.flow.read_paused or self.transport.is_closing():
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            async with turn:
+                if self._open and not self.transport.is_closing():
+                    data = bytes(self._unparsed[:SLICE_BYTES])
+                    del self._unparsed[:SLICE_BYTES]
+                    if not self._unparsed:
+                        self.transport.resume_reading()
+                    super().data_received(data)
+                await asyncio.sleep(0)
+
+    def abort(self) -> None:
+        self._deadline.cancel()
+        disconnect(self._socket)  # during the handshake there is no transport
+        if self._open:
+            self.transport.abort()
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self.flow = _ParserFlow(transport, self._changed)
+        self._open = True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._open = False
+        self._changed.set()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self._unparsed += data
+        self._changed.set()
+        if len(self._unparsed) > UNPARSED_BYTES_MAX:  # uvicorn resumes reading after a body that it has skipped
+            self.abort()
+        elif len(self._unparsed) > SLICE_BYTES:
+            self.transport.pause_reading()
+
+    def handle_events(self) -> None:
+        request = self.cycle
+        super().handle_events()
+        if self.cycle is not request:
+            self._abort_after(REQUEST_S)
+
+    def on_response_complete(self) -> None:
+        self._abort_after(REQUEST_S)
+        super().on_response_complete()
+
+    def _abort_after(self, delay_s: float) -> None:
+        self._deadline.cancel()
+        if self._open:
+            self._deadline = self.loop.call_later(delay_s, self.abort)
+
+
+class _ParserFlow(FlowControl):
+    """Lets uvicorn pause the parser instead of the socket."""
+
+    def __init__(self, transport: asyncio.Transport, resumed: asyncio.Event) -> None:
+        super().__init__(transport)
+        self._resumed = resumed
+
+    def pause_reading(self) -> None:
+        self.read_paused = True
+
+    def resume_reading(self) -> None:
+        self.read_paused = False
+        self._resumed.set()
+
+
+async def _cancel(*tasks: asyncio.Task[None]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
