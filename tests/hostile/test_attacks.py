@@ -114,12 +114,15 @@ def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Ta
     # protobuf merges messages that follow each other
     events = executor_message(events=pb.Events(events=[pb.TaskEvent()] * 1_000)) * 1_000
     batch = raft_pb2.Batch(messages=[raft_pb2.Message()]).SerializeToString() * 2_000_000
+    results = executor_message(events={"events": [{"stop": 1, "results": api.encode(array([0, ""], 700_000))}]})
     kept = executor_message(kept=pb.Kept(job_uids=range(500_000)))
 
     def session() -> str:
         name = uuid4().hex
         hello = pb.Hello(uid=name, boot_id=name, name=name, address="127.0.0.1:1", slots=1, draining=True)
-        return target.send(SESSION, executor_message(hello=hello), events, kept, executor_message(goodbye={}))
+        return target.send(
+            SESSION, executor_message(hello=hello), events, results, kept, executor_message(goodbye={})
+        )
 
     target.check_steps(lambda: target.send(SESSION, labels), "at most 5000 fields")
     target.check_steps(lambda: target.send(SESSION, held), "held: must have")

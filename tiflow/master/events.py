@@ -1,7 +1,9 @@
 """Conversion of task events from executors to log commands: validated and limited in size, whatever was received."""
 
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.admission import LIMITS
 from tiflow.sched.commands import TaskEvent
+from tiflow.spec.counting import array_length
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, decode_results
 
 
@@ -27,9 +29,11 @@ def task_event(event: pb.TaskEvent) -> TaskEvent:
 
 def _results_problem(event: pb.TaskEvent) -> str:
     """Return what is wrong with the results of an event; "" if they are valid."""
+    tasks = event.stop - event.start
+    if (results := array_length(event.results)) > LIMITS.placement_tasks_max:  # too expensive to decode
+        return f"{results} results for at most {LIMITS.placement_tasks_max} tasks"
     try:
         results = len(decode_results(event.results))
     except ValueError as error:
         return str(error)
-    tasks = event.stop - event.start
     return "" if results == tasks else f"{results} results for {tasks} tasks"
