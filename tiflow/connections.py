@@ -48,7 +48,7 @@ async def accept(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, 
             accepted, address = await asyncio.get_running_loop().sock_accept(listener)
         except OSError as error:  # too many open files, or the peer has disconnected
             if not failing:
-                log.warning("accept_failed", port=listener.getsockname()[1], error=str(error))
+                log.warning("accept_failed", throttle="accept", port=listener.getsockname()[1], error=str(error))
             failing = True
             await asyncio.sleep(ACCEPT_PAUSE_S)
         else:

@@ -61,7 +61,9 @@ class Session:
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
         if abs(self.clock_offset_ms) > OFFSET_MS_MAX and now_s >= self._warn_at_s:
             self._warn_at_s = now_s + CLOCK_WARNING_S
-            log.warning("clock_differs", executor=self.name, offset_ms=self.clock_offset_ms)
+            log.warning(
+                "clock_differs", throttle="executor_clock", executor=self.name, offset_ms=self.clock_offset_ms
+            )
 
     def matches(self, placed: Iterable[int], held: Iterable[int]) -> bool:
         """Whether the placements in the state and those that the executor reports are the same. A difference counts

@@ -52,7 +52,9 @@ async def _messages(first: pb.ExecutorMessage, stream: AsyncIterator[bytes]) -> 
             yield parse(data)
         except InvalidArgument as error:  # the session continues: one job's report must not end the tasks of others
             if not warned:
-                log.warning("executor_message_ignored", executor=first.hello.name[:128], reason=str(error))
+                log.warning(
+                    "executor_message_ignored", throttle="session", executor=first.hello.name[:128], reason=str(error)
+                )
             warned = True
 
 
