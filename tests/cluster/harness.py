@@ -523,7 +523,7 @@ class Cluster:
                 ("grpc.enable_http_proxy", 0),
                 # reconnect quickly to a restarted master
                 ("grpc.initial_reconnect_backoff_ms", 50),
-                ("grpc.min_reconnect_backoff_ms", 50),
+                ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
                 ("grpc.max_reconnect_backoff_ms", 200),
                 ("grpc.dns_min_time_between_resolutions_ms", 100),
             ]

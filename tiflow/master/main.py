@@ -113,6 +113,7 @@ class _Master:
                 stack.enter_context(_listen(self.config.http_addr, "--http-addr")) if self.config.http_addr else None
             )
             _check_port_free(self.config.addr, "--addr")
+            await self.raft.check_address()
             server = self._grpc()
             await self.raft.start()
             stack.push_async_callback(self.raft.stop)
@@ -121,6 +122,7 @@ class _Master:
             stack.push_async_callback(self._transfer_leadership)
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.lag.measure())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
+            background.append(asyncio.create_task(self.raft.watch_address()))
             stack.push_async_callback(_cancel, *background)
             # objects made at startup live until the process ends: exclude them from garbage collection
             gc.collect()
@@ -358,6 +360,7 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
             parse_duration_ms(settings.election_timeout_min, "raft.election-timeout-min"),
             parse_duration_ms(settings.election_timeout_max, "raft.election-timeout-max"),
         ),
+        listen_address=config.addr,
         leader_fallback_ms=parse_duration_ms(settings.leader_fallback, "raft.leader-fallback"),
         snapshot_entries=settings.snapshot_entries,
         format=FORMAT,

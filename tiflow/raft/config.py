@@ -13,6 +13,7 @@ class RaftConfig(Struct, frozen=True, kw_only=True):
     name: str
     members: tuple[Member, ...]
     data_dir: str
+    listen_address: str = ""  #: of the gRPC server, for error messages; "": the address in `members`
     direct_address: str = ""  #: host:port for connections without gRPC; port 0: any free port; "": gRPC only
     heartbeat_ms: int = 100
     election_timeout_ms: tuple[int, int] = (500, 1000)

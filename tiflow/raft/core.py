@@ -106,6 +106,7 @@ class Core(Replication):
         )
         super().__init__(Peer(name), list(self.peers.values()), conf, nodeClass=Peer, transport=transport)
         self._restore()
+        self._await_peers()
         if not self.peers:
             self._deadline = 0.0  # a single member need not wait for a leader
 
@@ -147,6 +148,17 @@ class Core(Replication):
         self.may_vote = may_vote
         if term_floor > self.raftCurrentTerm:
             self._SyncObj__setCurrentTerm(term_floor, UNKNOWN_VOTE)
+
+    def lacks(self, index: int, term: int) -> bool:
+        """Whether this committed entry is neither in the log nor in the snapshot."""
+        return index >= self._journal.first_index and self._journal.term_of(index) != term
+
+    def become_learner(self) -> None:
+        """Stop leading, campaigning and voting until this member has caught up."""
+        self.resign()
+        self.may_vote = self._campaign_now = False
+        self._pre_votes = set()
+        self._catch_up_target = None
 
     def propose(self, entry: bytes, answer: Answer) -> None:
         """Queue an entry. The next tick appends it if this member is the leader then, and fails it otherwise."""
@@ -243,7 +255,7 @@ class Core(Replication):
         elif kind == "response_vote":
             self._handle_vote(node, message)
         elif kind in ("request_vote", "timeout_now") and not self.may_vote:
-            log.info("raft_vote_refused", sender=node.id, reason="this member lost its disk and has not caught up")
+            log.info("raft_vote_refused", sender=node.id, reason="this member lost data and has not caught up")
         elif kind == "timeout_now" and self._journal.space.short:
             log.info("raft_leadership_refused", sender=node.id, disk=self._journal.space.state)
         else:

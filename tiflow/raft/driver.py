@@ -17,6 +17,7 @@ import msgspec
 import structlog
 
 from tiflow.errors import FailedPrecondition
+from tiflow.raft import copies
 from tiflow.raft.api import Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import Core
@@ -28,8 +29,10 @@ from tiflow.raft.identity import (
     DirectoryLock,
     Identity,
     form,
+    lacks_checksum,
     load_identity,
     new_cluster_id,
+    read_identity,
     save_identity,
 )
 from tiflow.raft.journal import Journal, JournalFile
@@ -42,6 +45,8 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 TICK_S: Final = 0.05
+ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
+ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
 
 
 class Driver:
@@ -63,6 +68,8 @@ class Driver:
         self._members = {member.name: member for member in config.members}
         self._names = tuple(sorted(self._members))
         self._servicer = RaftServicer()
+        self._process = copies.this_process(config.listen_address or self._members[config.name].address)
+        self._ticked_at = float("inf")
         self._identity: Identity | None = None
         self._tick_due = False
         self._timer: asyncio.TimerHandle | None = None
@@ -108,6 +115,22 @@ class Driver:
         `transport.SERVER_OPTIONS`; otherwise it rejects snapshots and large entries."""
         server.add_generic_rpc_handlers((RaftHandlers(self._servicer),))
 
+    async def check_address(self) -> None:
+        """Raise FailedPrecondition if another process answers as this member at its address. Works before `start`."""
+        identity = self._identity or read_identity(self._directory)
+        if identity is None:
+            return
+        member = self._members[self._config.name]
+        found = await copies.identify(member, self._security, ADDRESS_TIMEOUT_S)
+        if found is not None and found.cluster_id == identity.cluster_id and found.process.id != self._process.id:
+            raise FailedPrecondition(copies.runs_twice(member, found.process, self._process))
+
+    async def watch_address(self) -> None:
+        """Repeat `check_address` until it raises: the other process may start later, or take over the address."""
+        while True:
+            await asyncio.sleep(ADDRESS_CHECK_S)
+            await self.check_address()
+
     async def start(self) -> None:
         """Recover the state from disk and start the member. Returns before a leader is elected.
 
@@ -135,6 +158,9 @@ class Driver:
     def _open(self) -> None:
         config = self._config
         self._identity = load_identity(self._directory, name=config.name, members=self._names)
+        if self._identity is not None and lacks_checksum(self._directory):
+            with contextlib.suppress(OSError):  # a full disk must not prevent the start
+                save_identity(self._directory, self._identity, fsync=config.fsync)
         self._file = JournalFile(self._directory, fsync=config.fsync)
         if self._identity is not None and not self._file.existed:
             self._file.close()
@@ -161,7 +187,7 @@ class Driver:
                 peers=peers,
                 journal=self._journal,
                 greet=self._greeting,
-                greeted=self._try_to_form_cluster,
+                greeted=self._after_hello,
                 received=self._after_messages,
                 failed=self._fail,
                 security=self._security,
@@ -257,7 +283,33 @@ class Driver:
             term=journal.term,
             origin=self._identity.origin if self._identity is not None else "",
             format=self._config.format,
+            process=self._process,
+            acknowledged=self._core.acknowledged,
         )
+
+    def _after_hello(self) -> None:
+        self._try_to_form_cluster()
+        self._check_for_lost_entries()
+
+    def _check_for_lost_entries(self) -> None:
+        """Become a learner if a peer remembers an acknowledgement of an entry that this member no longer has."""
+        if self._identity is None or not self._running or not self._core.may_vote:
+            return
+        hellos = self._transport.greetings().values()
+        for hello in hellos:
+            if self._core.lacks(hello.acknowledged_index, hello.acknowledged_term):
+                log.error(
+                    "raft_entries_lost",
+                    peer=hello.name,
+                    acknowledged_index=hello.acknowledged_index,
+                    last_index=self._journal.last_index,
+                    reason="data-dir was restored from an old image, or the disk lost writes",
+                    action="this master is a learner until it has caught up with a leader",
+                )
+                self._core.become_learner()
+                floor = max(self._identity.term_floor, *(other.term for other in hellos))
+                self._adopt_identity(msgspec.structs.replace(self._identity, may_vote=False, term_floor=floor))
+                return
 
     def _try_to_form_cluster(self) -> None:
         if self._identity is not None or not self._running:
@@ -302,6 +354,7 @@ class Driver:
 
     def _on_durable(self, position: int) -> None:
         if self._running:
+            self._transport.slowness.disk.add(self._journal.waiting_s())
             self._journal.mark_durable(position)
             self._transport.release()
             if self._core.busy:  # committed entries can be applied now
@@ -311,6 +364,9 @@ class Driver:
         self._tick_due = False
         if not self._running:
             return
+        now = now_s()
+        self._transport.slowness.loop.add(now - self._ticked_at)
+        self._ticked_at = now
         try:
             self._before_tick()
             if self._identity is not None:

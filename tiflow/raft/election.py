@@ -15,6 +15,12 @@ from tiflow.raft.snapshot import SnapshotStore
 log = structlog.get_logger()
 
 _BACKOFF_DOUBLINGS: Final = 3
+#: Lower limits of timeouts, as multiples of the delay of slow members (slowness.py). A write may wait for the
+#: previous one, and an election needs a write of the candidate and then one of the voter.
+_STALL_DELAYS: Final = 3
+_ELECTION_DELAYS: Final = 4
+_FALLBACK_DELAYS: Final = 6
+PEER_WAIT_S: Final = 1.0  # longer than the pause between a peer's attempts to connect
 
 
 class Election(SyncObj):  # type: ignore[misc]
@@ -37,6 +43,27 @@ class Election(SyncObj):  # type: ignore[misc]
         self._failures = 0  # number of pre-votes and elections since the last contact with a leader
         self._leader_contact_at = -1e9
         self._voters: tuple[int, set[str]] = (0, set())  # term of this member's last election, and the voters for it
+        self._delay_s = 0.0  # of the fastest majority; 0: it is not slow
+
+    def _await_peers(self) -> None:
+        """Delay elections briefly, until all peers are connected: one may know that this member has lost data."""
+        self._awaited = set(self.peers)
+        self._awaited_until = now_s() + PEER_WAIT_S
+
+    def _awaits_peers(self, now: float) -> bool:
+        return bool(self._awaited) and now < self._awaited_until
+
+    def _adapt_timeouts(self) -> None:
+        connected = (name for name, peer in self.peers.items() if self.isNodeConnected(peer))
+        delay_s = self._raft_transport.slowness.of_majority_s(connected, len(self.peers) + 1)
+        if delay_s and not self._delay_s and self.peers:
+            log.info("raft_timeouts_extended", delay_s=round(delay_s, 1), reason="processes or disks are slow")
+        self._delay_s = delay_s
+        self.conf.leaderFallbackTimeout = max(self._timing.leader_fallback_s, _FALLBACK_DELAYS * delay_s)
+
+    @property
+    def _election_min_s(self) -> float:
+        return max(self._timing.election_min_s, _ELECTION_DELAYS * self._delay_s)
 
     @property
     def _SyncObj__raftElectionDeadline(self) -> float:
@@ -53,10 +80,11 @@ class Election(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         low, high = self._timing.election_min_s, self._timing.election_max_s
-        return self._rng.uniform(low, high)
+        return self._rng.uniform(low, high) * (self._election_min_s / low)
 
     def _onTick(self, timeToWait: float = 0.0) -> None:
         now = now_s()
+        self._adapt_timeouts()
         if self.state == LEADER and self.peers and (self._disk_stalled or self._journal.space.state == "full"):
             waiting_s = round(self._journal.waiting_s(), 1)
             log.error("raft_disk_stalled", waiting_s=waiting_s, disk=self._journal.space.state, action="resigning")
@@ -72,9 +100,12 @@ class Election(SyncObj):  # type: ignore[misc]
 
     @property
     def _disk_stalled(self) -> bool:
-        return self._journal.waiting_s() > DISK_STALL_S
+        return self._journal.waiting_s() > max(DISK_STALL_S, _STALL_DELAYS * self._delay_s)
 
     def _request_pre_votes(self, now: float) -> None:
+        if self._awaits_peers(now):
+            self._deadline = now + self._rng.uniform(0.5, 1.5) * self._timing.heartbeat_s
+            return
         self._deadline = now + self._retry_delay_s()
         if not self.may_vote or not self.hasQuorum or self._disk_stalled:
             return
@@ -95,9 +126,9 @@ class Election(SyncObj):  # type: ignore[misc]
 
     def _retry_delay_s(self) -> float:
         # exponential: votes may wait for slow disks, and must arrive before the next election makes them stale
-        heartbeats: float = self._rng.uniform(0.5, 1.5) * 2 ** min(self._failures, _BACKOFF_DOUBLINGS)
+        backoff_s: float = self._timing.heartbeat_s * 2 ** min(self._failures, _BACKOFF_DOUBLINGS)
         self._failures += 1
-        return heartbeats * self._timing.heartbeat_s
+        return self._rng.uniform(0.5, 1.5) * max(backoff_s, _ELECTION_DELAYS * self._delay_s)
 
     def _handle_pre_vote_request(self, peer: Peer, message: Message) -> None:
         now = now_s()
@@ -110,12 +141,12 @@ class Election(SyncObj):  # type: ignore[misc]
             "type": "pre_vote_reply",
             "term": self.raftCurrentTerm,
             "id": message["id"],
-            "granted": granted,
+            "granted": granted and not self._awaits_peers(now),
         }
         self._raft_transport.send(peer, reply)
 
     def _leader_timed_out(self, now: float) -> bool:
-        limit = now - self._timing.election_min_s
+        limit = now - self._election_min_s
         if self.state == LEADER:
             alive = sum((self.last_contact(peer) or 0.0) > limit for peer in self.peers.values())
             return not self.has_majority(1 + alive)
@@ -146,6 +177,7 @@ class Election(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__onNodeConnected(self, node: Peer) -> None:
         super()._SyncObj__onNodeConnected(node)
+        self._awaited.discard(node.id)
         if self.state == LEADER:
             # the peer may have lost its disk, and with it acknowledged entries, so it has to acknowledge them again
             self._SyncObj__raftMatchIndex[node] = 0

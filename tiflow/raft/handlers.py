@@ -26,6 +26,10 @@ class RaftHandlers(grpc.GenericRpcHandler):  # type: ignore[misc]
             return grpc.stream_stream_rpc_method_handler(
                 self._servicer.Stream, _parser(pb.Batch), pb.Batch.SerializeToString
             )
+        if call.method == "/tiflow.raft.v1.Raft/Identify":
+            return grpc.unary_unary_rpc_method_handler(
+                self._servicer.Identify, _parser(pb.IdentifyRequest), pb.Hello.SerializeToString
+            )
         return None
 
 

@@ -22,9 +22,12 @@ class Greeting(Struct, frozen=True):
     term: int
     origin: str = ""
     format: int = 1
+    process: pb.Process | None = None
+    acknowledged: dict[str, tuple[int, int]] = {}  #: see `Replication.acknowledged`
 
-    def hello(self, session: int) -> pb.Hello:
+    def hello(self, session: int, to: str = "") -> pb.Hello:
         """Return the Hello of a stream. Of two streams between the same members, the higher `session` is kept."""
+        index, term = self.acknowledged.get(to, (0, 0))
         return pb.Hello(
             protocol=PROTOCOL,
             protocol_oldest=PROTOCOL_OLDEST,
@@ -36,6 +39,9 @@ class Greeting(Struct, frozen=True):
             session=session,
             origin=self.origin,
             format=self.format,
+            process=self.process,
+            acknowledged_index=index,
+            acknowledged_term=term,
         )
 
 

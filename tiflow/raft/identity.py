@@ -10,10 +10,11 @@ that otherwise only a failed member has.
 import contextlib
 import fcntl
 import os
+import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from random import Random
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -68,15 +69,44 @@ def read_identity(directory: Path) -> Identity | None:
     """Return the identity in `directory` without checking it, or None. Raises FailedPrecondition if it is damaged."""
     path = directory / FILE_NAME
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Identity)
+        return decode_identity(path.read_bytes())
     except FileNotFoundError:
         return None
+    except ValueError as error:
+        raise FailedPrecondition(
+            f"{path}: damaged: {error}; move the directory away and restart this master, which then joins again"
+        ) from None
+
+
+def decode_identity(data: bytes) -> Identity:
+    """Decode the contents of the file. Raises ValueError if they are damaged."""
+    try:
+        fields = msgspec.json.decode(data, type=dict[str, Any])
+        checksum = fields.pop("checksum", None)
+        identity = msgspec.convert(fields, Identity)
     except msgspec.DecodeError as error:
-        raise FailedPrecondition(f"{path}: {error}") from None
+        raise ValueError(str(error)) from None
+    # older releases wrote no checksum, but only known keys: an unknown one is the damaged key of the checksum
+    is_old = checksum is None and fields.keys() <= set(Identity.__struct_fields__)
+    if not is_old and checksum != _checksum(fields):
+        raise ValueError("the contents do not match their checksum")
+    return identity
+
+
+def lacks_checksum(directory: Path) -> bool:
+    """Whether an older release wrote the identity in `directory`."""
+    return "checksum" not in msgspec.json.decode((directory / FILE_NAME).read_bytes())
 
 
 def save_identity(directory: Path, identity: Identity, *, fsync: bool = True) -> None:
-    write_atomically(directory / FILE_NAME, msgspec.json.encode(identity), fsync=fsync)
+    fields = msgspec.structs.asdict(identity)
+    write_atomically(
+        directory / FILE_NAME, msgspec.json.encode(fields | {"checksum": _checksum(fields)}), fsync=fsync
+    )
+
+
+def _checksum(fields: dict[str, Any]) -> str:
+    return f"{zlib.crc32(msgspec.json.encode(fields, order='sorted')):08x}"
 
 
 def new_cluster_id(rng: Random) -> str:

@@ -11,13 +11,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.raft import snapshot as snapshots
 from tiflow.raft.codec import REGULAR
-from tiflow.raft.identity import FILE_NAME, Identity
+from tiflow.raft.identity import FILE_NAME, decode_identity
 from tiflow.raft.journal import (
     BASE,
     COMMIT,
@@ -207,10 +206,10 @@ class Inspection:
     def _read_identity(self) -> None:
         path = self._directory / FILE_NAME
         try:
-            identity = msgspec.json.decode(path.read_bytes(), type=Identity)
+            identity = decode_identity(path.read_bytes())
         except FileNotFoundError:
             return
-        except msgspec.DecodeError as error:
+        except ValueError as error:
             self._add_damage(path, 0, str(error))
             return
         self.summary.cluster_id, self.summary.name = identity.cluster_id, identity.name

@@ -9,6 +9,7 @@ from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.codec import Message, decode, encode
 from tiflow.raft.journal import Journal
 from tiflow.raft.library import Peer
+from tiflow.raft.slowness import Slowness
 
 # Types of messages that depend on the journal. A leader's appends do not: it counts its own copy only when durable.
 _PERSIST_FIRST: Final = frozenset({"request_vote", "response_vote", "next_node_idx"})
@@ -20,11 +21,13 @@ class HeldTransport(Transport):  # type: ignore[misc]
     def __init__(self, journal: Journal) -> None:
         super().__init__(None, None, [])
         self._journal = journal
+        self.slowness = Slowness()
         self._held: deque[tuple[int, Peer, pb.Message]] = deque()
 
     def send(self, node: Peer, message: Message) -> bool:
         # encode the current term, so that a leader can recognize replies that belong to another term
         encoded = encode(message, message.get("term") or self._journal.term)
+        encoded.delay_ms = round(self.slowness.own_s() * 1000)
         if message["type"] in _PERSIST_FIRST and self._journal.durable_position < self._journal.position:
             self._held.append((self._journal.position, node, encoded))
         else:
@@ -43,6 +46,7 @@ class HeldTransport(Transport):  # type: ignore[misc]
 
     def receive(self, node: Peer, message: pb.Message) -> None:
         """Pass a received message to pysyncobj. Raises BadMessage."""
+        self.slowness.report(node.id, message.delay_ms / 1000)
         self._onMessageReceived(node, decode(message))
 
     def emit(self, node: Peer, message: pb.Message) -> None:

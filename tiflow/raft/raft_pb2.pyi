@@ -6,6 +6,18 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class IdentifyRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Process(_message.Message):
+    __slots__ = ("id", "location")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    LOCATION_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    location: str
+    def __init__(self, id: _Optional[bytes] = ..., location: _Optional[str] = ...) -> None: ...
+
 class Introduction(_message.Message):
     __slots__ = ("hello", "port", "ticket")
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -25,7 +37,7 @@ class Batch(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "cluster_id", "name", "members", "fresh", "term", "origin", "format", "protocol_oldest", "session")
+    __slots__ = ("protocol", "cluster_id", "name", "members", "fresh", "term", "origin", "format", "protocol_oldest", "session", "process", "acknowledged_index", "acknowledged_term")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +48,9 @@ class Hello(_message.Message):
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_OLDEST_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    PROCESS_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_TERM_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     cluster_id: str
     name: str
@@ -46,11 +61,15 @@ class Hello(_message.Message):
     format: int
     protocol_oldest: int
     session: int
-    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: _Optional[bool] = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
+    process: Process
+    acknowledged_index: int
+    acknowledged_term: int
+    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: _Optional[bool] = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., acknowledged_index: _Optional[int] = ..., acknowledged_term: _Optional[int] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("term", "append_entries", "snapshot_chunk", "append_reply", "vote_request", "vote_reply", "pre_vote_request", "pre_vote_reply", "timeout_now")
+    __slots__ = ("term", "delay_ms", "append_entries", "snapshot_chunk", "append_reply", "vote_request", "vote_reply", "pre_vote_request", "pre_vote_reply", "timeout_now")
     TERM_FIELD_NUMBER: _ClassVar[int]
+    DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     APPEND_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     APPEND_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +79,7 @@ class Message(_message.Message):
     PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_NOW_FIELD_NUMBER: _ClassVar[int]
     term: int
+    delay_ms: int
     append_entries: AppendEntries
     snapshot_chunk: SnapshotChunk
     append_reply: AppendReply
@@ -68,7 +88,7 @@ class Message(_message.Message):
     pre_vote_request: PreVoteRequest
     pre_vote_reply: PreVoteReply
     timeout_now: TimeoutNow
-    def __init__(self, term: _Optional[int] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., append_reply: _Optional[_Union[AppendReply, _Mapping]] = ..., vote_request: _Optional[_Union[VoteRequest, _Mapping]] = ..., vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., pre_vote_request: _Optional[_Union[PreVoteRequest, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., delay_ms: _Optional[int] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., append_reply: _Optional[_Union[AppendReply, _Mapping]] = ..., vote_request: _Optional[_Union[VoteRequest, _Mapping]] = ..., vote_reply: _Optional[_Union[VoteReply, _Mapping]] = ..., pre_vote_request: _Optional[_Union[PreVoteRequest, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ...) -> None: ...
 
 class AppendEntries(_message.Message):
     __slots__ = ("commit_index", "round", "previous_index", "previous_term", "commands", "terms")

@@ -44,6 +44,11 @@ class RaftStub:
                 request_serializer=tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
                 response_deserializer=tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
                 _registered_method=True)
+        self.Identify = channel.unary_unary(
+                '/tiflow.raft.v1.Raft/Identify',
+                request_serializer=tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.SerializeToString,
+                response_deserializer=tiflow_dot_raft_dot_raft__pb2.Hello.FromString,
+                _registered_method=True)
 
 
 class RaftServicer:
@@ -61,6 +66,13 @@ class RaftServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Identify(self, request, context):
+        """which process answers at this address (raft/copies.py)
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RaftServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -73,6 +85,11 @@ def add_RaftServicer_to_server(servicer, server):
                     servicer.Stream,
                     request_deserializer=tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
                     response_serializer=tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
+            ),
+            'Identify': grpc.unary_unary_rpc_method_handler(
+                    servicer.Identify,
+                    request_deserializer=tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.FromString,
+                    response_serializer=tiflow_dot_raft_dot_raft__pb2.Hello.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -129,6 +146,33 @@ class Raft:
             '/tiflow.raft.v1.Raft/Stream',
             tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
             tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Identify(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tiflow.raft.v1.Raft/Identify',
+            tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.SerializeToString,
+            tiflow_dot_raft_dot_raft__pb2.Hello.FromString,
             options,
             channel_credentials,
             insecure,

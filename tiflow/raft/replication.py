@@ -24,6 +24,9 @@ class Replication(Election):
         self._last_round = 0
         self.round = 0  #: number of the newest read round; part of each append
         self.rounds_answered: dict[str, int] = {}  #: newest read round that each peer has answered
+        #: index and term of the last committed entry that each peer has acknowledged. No leader removes such an
+        #: entry, so a peer that lacks it has lost data. Kept when this member steps down
+        self.acknowledged: dict[str, tuple[int, int]] = {}
 
     def _handle_append(self, node: Peer, message: Message) -> None:
         if message["term"] < self.raftCurrentTerm:
@@ -125,7 +128,14 @@ class Replication(Election):
     def _onTick(self, timeToWait: float = 0.0) -> None:
         if self.state == LEADER:
             self._advance_commit()
+            self._remember_acknowledgements()
         super()._onTick(timeToWait)
+
+    def _remember_acknowledgements(self) -> None:
+        for name, peer in self.peers.items():
+            index = min(self._SyncObj__raftMatchIndex[peer], self._commit_known)
+            if index > self.acknowledged.get(name, (0, 0))[0] and (term := self._journal.term_of(index)):
+                self.acknowledged[name] = (index, term)
 
     def _advance_commit(self) -> None:
         """Commit all entries that a majority has. The library reaches the same index, but entry by entry.

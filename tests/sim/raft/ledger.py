@@ -27,6 +27,7 @@ class Ledger:
         self._binding_terms: dict[str, int] = {}  # the same, without candidacies that got no vote
         self._last_acks: dict[str, tuple[int, int]] = {}  # (term, last index) of each member's last acknowledgement
         self._lost_acks: dict[str, tuple[int, int]] = {}  # the same, from before a member lost its disk
+        self._wiped: set[str] = set()  # members that have ever lost data
         self._acknowledged: dict[str, int] = {}  # index up to which each member acknowledged entries
 
     # --- called by the members
@@ -78,6 +79,7 @@ class Ledger:
 
     def wiped(self, name: str) -> None:
         """Note that `name` lost its disk. It may forget only those of its candidacies that got no vote."""
+        self._wiped.add(name)
         self._acknowledged.pop(name, None)
         acked_in, last = self._last_acks.pop(name, (0, 0))
         forgotten = (acked_in, min(last, max(self._committed, default=0)))
@@ -99,6 +101,9 @@ class Ledger:
             raise Violation(
                 f"{name} restarted with {journal.last_index} entries, but had acknowledged {self._acknowledged[name]}"
             )
+
+    def has_lost_data(self, name: str) -> bool:
+        return name in self._wiped
 
     def may_vote_again(self, name: str, journal: Journal) -> None:
         """Check that a member that lost its disk has all committed entries again that it had acknowledged."""

@@ -177,6 +177,7 @@ class Member:
         self.loop.enter()
         with self._patches(limits, chunk_bytes, preallocate_bytes, lambda: self.slow_until > clock.now):
             node = RaftNode(config, self.machine, rng=self.rng)
+            node._process.Clear()  # its random id and the pid would make traces differ
             try:
                 node.start().send(None)
             except StopIteration:

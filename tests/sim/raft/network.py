@@ -53,7 +53,7 @@ class SimTransport(PeerTransport):
     def resend_hello(self) -> None:
         for name, link in self._links.items():
             if link.session is not None:
-                self.network.send((self._name, name), link.session, self._hello(link.session.number))  # type: ignore[arg-type]
+                self.network.send((self._name, name), link.session, self._hello(name, link.session.number))  # type: ignore[arg-type]
                 self._join(link)
 
     # --- for the network
@@ -64,7 +64,7 @@ class SimTransport(PeerTransport):
         if link.session is not None:
             self._disconnect(link)
         link.session, link.number = session, session.number  # type: ignore[assignment]
-        self.network.send((self._name, peer), session, self._hello(session.number))
+        self.network.send((self._name, peer), session, self._hello(peer, session.number))
 
     def close_session(self, peer: str) -> None:
         self._disconnect(self._links[peer])

@@ -15,6 +15,7 @@ import pysyncobj
 from msgspec import Struct
 
 from tiflow.raft.core import Core
+from tiflow.raft.driver import Driver
 from tiflow.raft.election import Election
 from tiflow.raft.journal import JournalFile, Recovered
 from tiflow.raft.library import Limits
@@ -195,6 +196,10 @@ PLANTS: Final[dict[str, Plant]] = {
         },
         seeds=(3, 12, 16),
     ),
+    # members that were restored from an old disk image; scripted
+    "lost-entries-ignored": Plant((Edit(Driver, "_after_hello", "self._check_for_lost_entries()", "pass"),)),
+    "learner-not-saved": Plant((Edit(Driver, "_check_for_lost_entries", "self._adopt_identity(", "("),)),
+    "votes-before-peers-connect": Plant((Edit(Election, "_awaits_peers", "bool(self._awaited)", "False"),)),
     # snapshots
     "older-snapshot": Plant(
         (

@@ -20,7 +20,11 @@ class Task(NamedTuple):
 
     @property
     def changes(self) -> Mapping[str, Any]:
-        return {"preallocate_bytes": 0} | dict(PLANTS[self.weather].changes) if self.weather else {}
+        return (
+            {"preallocate_bytes": 0, "long_timeouts": False} | dict(PLANTS[self.weather].changes)
+            if self.weather
+            else {}
+        )
 
 
 def attempt(task: Task) -> tuple[Task, str | None]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
 from typing import Any
 from unittest import mock
@@ -11,7 +11,9 @@ import pysyncobj.syncobj
 from msgspec import Struct
 
 import tiflow.raft.disk
+import tiflow.raft.election
 import tiflow.raft.journal
+import tiflow.raft.slowness
 import tiflow.raft.snapshot
 from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
 from tests.sim.raft.loop import Clock
@@ -34,7 +36,7 @@ class Outcome(Struct, frozen=True):
 
 
 @contextmanager
-def simulation() -> Iterator[Clock]:
+def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
     """Replace the clock and the file system in the modules of tiflow.raft and pysyncobj."""
     clock, files = Clock(), SimOs()
     try:
@@ -43,7 +45,11 @@ def simulation() -> Iterator[Clock]:
             mock.patch.object(tiflow.raft.journal, "os", files),
             mock.patch.object(tiflow.raft.snapshot, "os", files),
             mock.patch.object(tiflow.raft.disk, "os", files),
+            ExitStack() as stack,
         ):
+            if not long_timeouts:
+                stack.enter_context(mock.patch.object(tiflow.raft.slowness, "DELAY_MAX_S", 0.0))
+                stack.enter_context(mock.patch.object(tiflow.raft.election, "PEER_WAIT_S", 0.0))
             yield clock
     finally:
         asyncio._set_running_loop(None)
@@ -55,8 +61,8 @@ def run(seed: int, *, changes: Mapping[str, Any] | None = None, steps: int = STE
     """Run a schedule. `changes` modify the weather of the seed. Raises Violation and exceptions of nodes."""
     rng = Random(seed)
     ahead = {"preallocate_bytes": PREALLOCATE_BYTES} if seed % 2 else {}
-    weather = draw(rng).replace(**(ahead | dict(changes or {})))
-    with simulation() as clock:
+    weather = draw(rng).replace(**(ahead | {"long_timeouts": seed % 3 == 0} | dict(changes or {})))
+    with simulation(long_timeouts=weather.long_timeouts) as clock:
         world = World(weather, rng, clock, trace)
         for _ in range(steps):
             world.step()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from random import Random
 from typing import Final
 
@@ -88,8 +89,58 @@ def power_cut_after_kill() -> None:
         _run_scenario(3, seed, script)
 
 
+def _restore_old_image(world: World) -> tuple[Member, Member, Member]:
+    """Commit entries on two of three members, and reset the follower's disk. Return the leader, that follower and the
+    third member. All are disconnected."""
+    leader = _leader(world)
+    restored, behind = (member for member in world.members.values() if member is not leader)
+    image = deepcopy(restored.disk.names)
+    world.cut(behind.name, leader.name)
+    world.cut(behind.name, restored.name)
+    _append(world, leader, 5)
+    world.run_until(lambda: world.clients.acknowledged == 5, SETTLE_S, "commit")
+    world.cut(leader.name, restored.name)
+    _wait(world, 2.0)  # the leader steps down, so it cannot send the entries again
+    world.crash(restored, power=True)
+    restored.disk.names = image
+    restored.disk.sync(None)
+    world.ledger.wiped(restored.name)
+    world.start(restored)
+    return leader, restored, behind
+
+
+def old_disk_image() -> None:
+    """A restored member meets the former leader, loses power, and then reaches only the member that is behind."""
+
+    def script(world: World) -> None:
+        leader, restored, behind = _restore_old_image(world)
+        world.connect(leader.name, restored.name)
+        world.deliver((leader.name, restored.name))
+        world.crash(restored, power=True)
+        world.network.cuts.remove(frozenset((restored.name, behind.name)))
+        _wait(world, 5.0)
+        restored.is_learner = True  # so that the story ends only when it votes again
+
+    _run_scenario(3, 1, script)
+
+
+def old_disk_image_and_late_leader() -> None:
+    """A restored member reaches the member that is behind first, and the former leader at its next attempt."""
+
+    def script(world: World) -> None:
+        _, restored, behind = _restore_old_image(world)
+        world.network.cuts.remove(frozenset((restored.name, behind.name)))
+        _wait(world, 0.7)
+
+    for seed in range(4):  # an election may not be due in this time
+        _run_scenario(3, seed, script)
+
+
 #: scripted schedule for each planted bug without seeds
 STORIES: Final[dict[str, Callable[[], None]]] = {
     "stale-acknowledgement": stale_acknowledgement,
     "no-fsync-at-start": power_cut_after_kill,
+    "lost-entries-ignored": old_disk_image,
+    "learner-not-saved": old_disk_image,
+    "votes-before-peers-connect": old_disk_image_and_late_leader,
 }

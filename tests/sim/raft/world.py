@@ -226,6 +226,8 @@ class World:
         if member.leads and self.ledger.leaders.get(term, ("",))[0] != member.name:
             self.note("leads", member.name, f"term {term}")
             self.ledger.leads(member.name, journal, term)
+        if not core.may_vote and not member.is_learner and not self.ledger.has_lost_data(member.name):
+            raise Violation(f"{member.name} became a learner, but has lost nothing")
         if member.is_learner and node._identity is not None and node._identity.may_vote:
             self.note("caught up", member.name, "")
             self.ledger.may_vote_again(member.name, journal)

@@ -1,10 +1,11 @@
+import json
 from random import Random
 
 import pytest
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.identity import Identity, form, load_identity, save_identity
+from tiflow.raft.identity import Identity, form, load_identity, read_identity, save_identity
 
 MEMBERS = ("m1", "m2", "m3")
 
@@ -79,3 +80,29 @@ def test_an_unreadable_identity_is_refused(tmp_path):
 
     with pytest.raises(FailedPrecondition, match=r"identity\.json"):
         load_identity(tmp_path, name="m1", members=MEMBERS)
+
+
+def test_every_flipped_bit_is_detected(tmp_path):
+    save_identity(tmp_path, Identity(cluster_id="c0", name="m1", members=MEMBERS, may_vote=False, term_floor=3))
+    path = tmp_path / "identity.json"
+    good = path.read_bytes()
+
+    for bit in range(8 * len(good)):
+        with path.open("r+b") as file:
+            file.write((int.from_bytes(good) ^ 1 << bit).to_bytes(len(good)))
+        with pytest.raises(FailedPrecondition, match=r"identity\.json: damaged: (?s:.*)move the directory away"):
+            read_identity(tmp_path)
+
+
+async def test_the_identity_of_an_older_release_gets_a_checksum(make_cluster):
+    cluster = make_cluster(names=["m1"])
+    await cluster.start()
+    await cluster.stop()
+    path = cluster.directory / "m1" / "identity.json"
+    fields = json.loads(path.read_text())
+    checksum = fields.pop("checksum")
+    path.write_text(json.dumps(fields))
+
+    await cluster.start()
+
+    assert json.loads(path.read_text()) == fields | {"checksum": checksum}

@@ -15,6 +15,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.raft.api import Member
+from tiflow.raft.identity import Identity, save_identity
 from tiflow.raft.journal import ENTRY_BYTES_MAX, JournalDamaged
 from tiflow.raft.library import Fatal
 from tiflow.raft.transport import PeerTransport
@@ -421,8 +422,9 @@ async def test_a_member_of_another_cluster_is_refused(make_cluster):
     await cluster.start()
     await cluster.leader()
     await cluster.stop("m3")
-    identity = cluster.directory / "m3" / "identity.json"
-    identity.write_text(identity.read_text().replace(cluster.nodes["m1"].cluster_id, "0123456789abcdef"))
+    save_identity(
+        cluster.directory / "m3", Identity(cluster_id="0123456789abcdef", name="m3", members=tuple(cluster.names))
+    )
 
     await cluster.start("m3")
     await until(lambda: "0123456789abcdef" in cluster.nodes["m1"]._transport.refused.get("m3", ""), "m1 refuses m3")

@@ -1,0 +1,25 @@
+"""gRPC channels between masters."""
+
+from typing import Final
+
+import grpc
+
+from tiflow.raft.api import Security
+from tiflow.raft.direct import MESSAGE_BYTES_MAX
+
+CHANNEL_OPTIONS: Final = [
+    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.use_local_subchannel_pool", 1),  # otherwise a new channel would share the backoff of the failed connection
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.max_reconnect_backoff_ms", 500),
+]
+
+
+def open_channel(address: str, security: Security | None, connect_timeout_s: float) -> grpc.aio.Channel:
+    """Return a new channel, which resolves the name in `address` again."""
+    # despite its name, the timeout of connecting, including the handshakes of TLS and HTTP/2
+    options = [*CHANNEL_OPTIONS, ("grpc.min_reconnect_backoff_ms", round(connect_timeout_s * 1000))]
+    if security is None:
+        return grpc.aio.insecure_channel(address, options)
+    return grpc.aio.secure_channel(address, security.channel_credentials(), options)
