@@ -23,6 +23,7 @@ command -v mariadbd >/dev/null && command -v mariadb-install-db >/dev/null ||
     missing+=(mariadb-server-core mariadb-client-core)
 command -v strace >/dev/null || missing+=(strace)
 command -v ip >/dev/null || missing+=(iproute2)
+command -v curl >/dev/null || missing+=(curl) # for the health check of the image
 cpython=.tools/cpython/test_concurrent_futures.py
 [ ${#missing[@]} -eq 0 ] && [ -e $cpython ] && exit 0
 

@@ -5,7 +5,7 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/../.." && pwd)
 export TIFLOW_IMAGE=${TIFLOW_IMAGE:-dataflow:test}
 READY_S=${READY_S:-120}
-DATA=/tmp/df/master
+DATA=${TIFLOW_DATA:-/tmp/df/master}
 CLUSTERS=deployments/engine/docker-compose
 
 usage() {
@@ -22,7 +22,8 @@ Usage: run-engine.sh COMMAND
 FILE is relative to the current directory or to the root of the repository. For example:
   ../run-engine.sh deploy ./deployments/engine/docker-compose/3m1e.yaml
 
-Environment variables: TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, TIFLOW_MYSQL_PASSWORD, READY_S (seconds to wait).
+Environment variables: TIFLOW_DATA (directory for the Raft data; many systems empty the default at boot),
+TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, TIFLOW_MYSQL_PASSWORD, READY_S (seconds to wait).
 USAGE
 }
 
@@ -99,6 +100,7 @@ build_local() {
 
 deploy() {
     [[ $READY_S =~ ^[1-9][0-9]*$ ]] || fail "READY_S = $READY_S: must be a whole number of seconds, as 120"
+    [[ $DATA = /* ]] || fail "TIFLOW_DATA = $DATA: must be an absolute path, as /var/lib/tiflow-compose"
     find_files "$@"
     need_docker
     need_compose
@@ -107,11 +109,12 @@ deploy() {
         fail "docker-compose $("${COMPOSE[@]}" version --short) is too old, 2.17 or newer is needed: see https://docs.docker.com/compose/install"
     read_config
     check_images
+    check_data
     check_running
     check_ports
     if ! compose up --detach --remove-orphans --wait --wait-timeout "$READY_S"; then
         show_trouble >&2
-        fail "the cluster was not ready within READY_S = $READY_S s: see the lines above and \`run-engine.sh logs $FILES\`; if old data in $DATA is the cause: \`run-engine.sh stop $FILES\`, sudo rm -rf $DATA"
+        fail "the cluster was not ready within READY_S = $READY_S s: see the lines above and \`run-engine.sh logs $FILES\`; $(advice)"
     fi
     wait_for_executors
     echo
@@ -151,6 +154,27 @@ containers() {
     docker ps --all --filter "label=com.docker.compose.project=$PROJECT" --format "$1"
 }
 
+# Sets DATA to the directory in the configuration, where an .env file counts, too. A deployed cluster must keep its one.
+check_data() {
+    local wanted used
+    wanted=$(sed -n 's/^ *tiflow.data: //p' <<<"$CONFIG")
+    DATA=${wanted:-$DATA}
+    used=$(containers '{{.Label "tiflow.data"}}' | sort | tail -n 1)
+    [ -z "$used" ] || [ "${used%/}" = "${DATA%/}" ] ||
+        fail "TIFLOW_DATA = $DATA: the deployed cluster has its data in $used; set TIFLOW_DATA=$used, or move the data (docs/docker-compose.md)"
+}
+
+# Prints what to do about a cluster that is not ready. Masters exit if they cannot use their data.
+advice() {
+    local states
+    if ! states=$(compose ps --all --format '{{.Service}} {{.State}}' | grep '^server-master-') ||
+        grep -qvE ' (exited|restarting)' <<<"$states"; then
+        echo "keep the data in $DATA, correct the cause and deploy again"
+    else
+        echo "all masters have exited; if their logs say that $DATA has data of an earlier cluster, and you do not need its jobs: \`run-engine.sh stop $FILES\`, sudo rm -rf $DATA"
+    fi
+}
+
 # Prints which running services will be removed because they are not in the files. The number of masters cannot change.
 check_running() {
     local there masters gone
@@ -158,7 +182,7 @@ check_running() {
     [ -n "$there" ] || return 0
     masters=$(grep '^server-master-' <<<"$there" | paste -sd ' ') || true
     [ -z "$masters" ] || [ "$masters" = "$(grep '^server-master-' <<<"$SERVICES" | sort -u | paste -sd ' ')" ] ||
-        fail "a cluster with other masters is running ($masters), and the number of masters cannot change: \`run-engine.sh stop $FILES\`, sudo rm -rf $DATA, then deploy again"
+        fail "a cluster with other masters is running ($masters), and the number of masters cannot change: deploy a file with the same masters, or move the cluster (docs/runbooks.md)"
     gone=$(comm -23 <(echo "$there") <(sort -u <<<"$SERVICES") | paste -sd ' ')
     [ -z "$gone" ] || echo "removing what is not in $FILES: $gone"
 }
@@ -166,7 +190,9 @@ check_running() {
 # Reports ports that are in use. The error of docker itself is hard to understand.
 check_ports() {
     local port ours
-    ours=$(containers '{{.Ports}}' | grep -o ':[0-9]*->' | tr -d ':>-') || true
+    # `docker ps` shows no ports of a container that is restarting
+    ours=$(containers '{{.ID}}' | xargs docker inspect --format '{{json .HostConfig.PortBindings}}' 2>/dev/null |
+        grep -o '"HostPort":"[0-9]*' | tr -dc '0-9\n') || true
     while read -r port; do
         grep -qx "$port" <<<"$ours" && continue
         if (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then
@@ -191,7 +217,7 @@ show_trouble() {
     compose ps --all || true
     local service state health
     while read -r service state health; do
-        [[ $state = running && ${health:-healthy} = healthy ]] || [ "$service" = prepare ] || [ "$service" = certificates ] && continue
+        [[ $state = running && ${health:-healthy} = healthy ]] || [ "$service" = certificates ] && continue
         compose logs --no-color --tail 3 "$service" || true
     done < <(compose ps --all --format '{{.Service}} {{.State}} {{.Health}}')
 }

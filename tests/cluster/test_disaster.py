@@ -106,6 +106,36 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0, within_s=30)
 
 
+@pytest.mark.parametrize("choice", ["refuse", "restore"])
+def test_a_lost_data_directory_is_not_replaced_silently(
+    new_cluster: Callable[..., Cluster], tmp_path: Path, choice: str
+):
+    database = tmp_path / "database"
+    database.mkdir()
+    config = {"metadata": {"on-lost-data": choice}}
+    cluster = new_cluster(masters=1, executors=0, metadata_url=f"sqlite:///{database}/db", master_config=config)
+    client = cluster.client()
+    client.run_command(["true"], id="waiting")
+    eventually(lambda: metadata(client).state == "available" and metadata(client).behind == 0)
+
+    lose_all_disks(cluster)
+    away = database.rename(tmp_path / "away")  # after a reboot, the database may start later than the masters
+    cluster.restart("m1")
+    eventually(lambda: "_delayed" in logs(cluster))
+    if choice == "refuse":
+        assert metadata(client).state != "available", "the master answers without its database"
+    away.rename(database)
+
+    if choice == "refuse":
+        assert cluster.wait_exit("m1") != 0
+        cluster.restart("m1")
+        assert cluster.wait_exit("m1") != 0
+        assert "has unfinished jobs of another cluster (1)" in logs(cluster)
+        restore(cluster)
+    eventually(lambda: "jobs_restored" in logs(cluster))
+    assert not client.get("waiting").ended_at_ms
+
+
 def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
@@ -122,6 +152,8 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     assert (again.returncode, "use another file" in again.stderr) == (4, True)
     client.run_command(["true"], id="later")
     assert json.loads(shown)["jobs"] == 2
+    assert Path(file).stat().st_mode & 0o777 == 0o600
+    assert {one.data_dir(name).stat().st_mode & 0o777 for name in ("m1", "e1")} == {0o700}
 
     two = Cluster(masters=1, executors=0)
     for name, address in two.addresses.items():

@@ -45,6 +45,7 @@ def deploy_cluster(cluster: Cluster) -> None:
     if "removing" in cluster.deploy("3m1e.yaml"):
         raise Failed("a second deployment of the same file removes something")
     refusals = {
+        "has its data in /tmp/df/master": cluster.rejection("deploy", "3m1e.yaml", TIFLOW_DATA="/tmp/df/other"),
         "the number of masters cannot change": cluster.rejection("deploy", "1m1e.yaml"),
         "there is no image dataflow:none: build it": cluster.rejection(
             "deploy", "3m1e.yaml", TIFLOW_IMAGE="dataflow:none"
@@ -120,6 +121,25 @@ def scale_in(cluster: Cluster) -> None:
     log("scaled from three executors to one")
 
 
+def reboot(cluster: Cluster) -> None:
+    """Like a reboot that empties /tmp: Docker starts the containers that were running, in any order."""
+    script = "until test -e /marks/rebooted; do sleep 0.2; done"
+    cluster.tiflow(
+        "job", "submit", "/dev/stdin", input=f'id = "long"\ntype = "command"\nargv = ["sh", "-c", "{script}"]'
+    )
+    query = ("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", "select id from tiflow.jobs")
+    until("the job in MySQL", lambda: "long" in cluster.compose(*query))
+    running = sorted(map(cluster.container, cluster.services()), reverse=True)  # masters first
+    cluster.docker("kill", *running)
+    shutil.rmtree("/tmp/df/master")
+    (MARKS / "rebooted").touch()
+    cluster.docker("start", *running)
+    until("the end of the restored job", lambda: cluster.job("long")["state"] == "Finished")
+    cluster.finished("leader", 60)
+    until("healthy containers", lambda: all(cluster.health(name) == "healthy" for name in cluster.services()))
+    cluster.deploy("3m1e.yaml")
+
+
 def use_tls(cluster: Cluster) -> None:
     cluster.stop()
     if cluster.services():
@@ -130,6 +150,19 @@ def use_tls(cluster: Cluster) -> None:
     cluster.finished("tls", 30)
 
 
+def keep_keys_private(cluster: Cluster) -> None:
+    for service in ("server-master-0", "executor-0"):
+        keys = cluster.compose("exec", "-T", service, "sh", "-c", "stat -c '%n %a' /certs/*key*").split()
+        if keys != [f"/certs/{service}-key.pem", "600"]:
+            raise Failed(f"{service} must have only its own key, with mode 600, got {keys}")
+    script = "test $(id -un) = tiflow-task && ! cat /certs/*key* && ! getent hosts mysql"
+    for job in (
+        f'type = "command"\nargv = ["sh", "-c", "{script}"]\nattempts = 1',
+        'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
+    ):
+        cluster.tiflow("job", "run", "/dev/stdin", input=job)
+
+
 STEPS: Final[Sequence[Callable[[Cluster], None]]] = (
     deploy_cluster,
     kill_leader,
@@ -138,7 +171,9 @@ STEPS: Final[Sequence[Callable[[Cluster], None]]] = (
     disconnect_executor,
     upgrade,
     scale_in,
+    reboot,
     use_tls,
+    keep_keys_private,
 )
 
 

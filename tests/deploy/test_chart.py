@@ -18,7 +18,7 @@ HELMS = ("helm3", "helm4")
 SECRETS = "tls.serverMasterSecret=m,tls.executorSecret=e,tls.clientSecret=c"
 VALUES = {
     "defaults": "",
-    "one master": "serverMaster.replicas=1,executor.replicas=1",
+    "one master": "serverMaster.replicas=1,executor.replicas=1,executor.taskUser=",
     "five masters, hard": "serverMaster.replicas=5,serverMaster.antiAffinity=hard,executor.antiAffinity=none",
     "tls by secrets": f"tls.enabled=true,{SECRETS}",
     "tls by cert-manager": "tls.enabled=true,tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca",
@@ -40,7 +40,7 @@ INVALID = {
     "chaosTestCase.workers=0": "workers",
     "serviceMonitor.interval=often": "interval",
     "executor.config=[security]": "config",
-    "tls.enabled=true": "tls.executorSecret",
+    "tls.enabled=true,tls.serverMasterSecret=m": "tls.executorSecret",
     "tls.enabled=true,tls.certManager.enabled=true": "issuerRef.name",
 }
 Output = tuple[int, str, str]  #: exit code, stdout, stderr
@@ -140,3 +140,16 @@ def test_invalid_values_are_rejected_with_the_name_of_the_key():
     for (helm, settings), (code, _, stderr) in templates({settings: settings for settings in INVALID}).items():
         assert code != 0, f"{helm} accepts {settings}"
         assert INVALID[settings] in stderr, f"{helm}, {settings}: {stderr}"
+
+
+def test_only_executors_can_read_their_key():
+    _, text, _ = template("helm4", "tls.enabled=true,tls.serverMasterSecret=m,tls.executorSecret=e")
+    (executor,) = (document for document in text.split("\n---\n") if re.search(r"secretName: e\b", document))
+    assert "--sandbox-user=tiflow-task" in executor
+    assert "defaultMode: 0400" in executor
+    assert "fsGroup:" not in executor
+
+
+def test_the_passwords_of_the_database_are_kept_like_its_volume(rendered: dict[tuple[str, str], Output]):
+    (secret,) = (text for text in rendered["helm4", "defaults"][1].split("\n---\n") if "kind: Secret" in text)
+    assert "helm.sh/resource-policy: keep" in secret

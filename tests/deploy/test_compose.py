@@ -54,3 +54,19 @@ def test_the_files_and_metrics_of_the_monitoring_exist():
     source = (REPOSITORY / "tiflow/web/app.py").read_text()
     assert len(shown) > 5
     assert not {name for name in shown if f'"{name.removesuffix("_total")}' not in source}
+
+
+def test_masters_and_executors_share_no_volumes(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TIFLOW_DATA", "/srv/tiflow")
+    done = run(
+        tool("venv/bin/docker-compose"), "-f", str(COMPOSE / "3m3e_with_tls.yaml"), "config", "--format", "json"
+    )
+    sources = [
+        mount["source"]
+        for name, service in json.loads(done.stdout)["services"].items()
+        for mount in service["volumes"]
+        if name.startswith(("server-master-", "executor-")) and mount["target"] in ("/certs", "/tmp/df/master")
+    ]
+    assert len(set(sources)) == 6 + 3
+    assert "certificates" not in sources, "it has the key of the authority"
+    assert "/srv/tiflow/3" in sources

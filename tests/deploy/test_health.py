@@ -1,7 +1,6 @@
-"""Tests of health.py, the health check of the docker image, with other ports."""
+"""Tests of health.sh, the health check of the docker image, with other ports."""
 
 import ssl
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -13,7 +12,7 @@ import pytest
 from tests.deploy.tools import ENGINE, run
 from tiflow.rpc import certificates
 
-PROGRAM = (ENGINE / "docker" / "health.py").read_text()
+PROGRAM = (ENGINE / "docker" / "health.sh").read_text()
 CLOSED_PORT = 1  #: a port on which no process listens
 
 
@@ -50,7 +49,7 @@ def serve() -> Iterator[Callable[..., Master]]:
 
 def healthy(http: int, executor: int = CLOSED_PORT) -> bool:
     text = PROGRAM.replace("10250", str(http)).replace("10241", str(executor))
-    done = run(sys.executable, "-c", text)
+    done = run("bash", "-c", text)
     assert not done.stderr
     return done.returncode == 0
 

@@ -21,7 +21,8 @@ case "$1 $2" in
 version*) test ! -e "$FAKE/down" ;;
 "image inspect") grep -qx "$3" "$FAKE/images" ;;
 "pull --quiet") echo "Error: no registry here" >&2; exit 1 ;;
-"ps --all") case $* in *Ports*) cat "$FAKE/ports" ;; *) cat "$FAKE/services" ;; esac ;;
+"ps --all") case $* in *tiflow.data*) cat "$FAKE/data" ;; *) cat "$FAKE/services" ;; esac ;;
+inspect*) cat "$FAKE/ports" ;;
 "compose version") test -e "$FAKE/plugin" ;;
 compose*) shift; exec docker-compose "$@" ;;
 esac
@@ -34,8 +35,8 @@ case " $* " in
 *" config "*) exec "$COMPOSE_REAL" "$@" ;;
 *" up "*) test ! -e "$FAKE/not-ready" ;;
 *" ps --all --format "*)
-    echo "prepare exited"
-    echo "server-master-0 running unhealthy"
+    echo "prepare running healthy"
+    echo "server-master-0 $(cat "$FAKE/master")"
     echo "executor-0 running healthy" ;;
 *" logs "*) echo "some logs: $*" ;;
 *" executor list --json"*) for i in 1 2 3 4; do echo '"state":"alive"'; done ;;
@@ -60,8 +61,10 @@ class FakeDocker:
             help="--wait-timeout",
             images="dataflow:test\nmysql:8.4",
             services="",
+            data="",
+            master="running unhealthy",
             # as if the cluster itself used them: other processes on this machine may do so
-            ports="\n".join(f"127.0.0.1:{port}->{port}/tcp" for port in PORTS),
+            ports="\n".join(f'"HostPort":"{port}"' for port in PORTS),
         )
         (directory / "calls").touch()
 
@@ -135,7 +138,16 @@ def test_a_change_of_the_number_of_masters_is_rejected(docker: FakeDocker, file:
 
     output = docker.rejection("deploy", file)
 
-    assert f"`run-engine.sh stop {file}`, sudo rm -rf /tmp/df/master" in output
+    assert "deploy a file with the same masters" in output
+    assert "rm -rf" not in output
+
+
+def test_a_deployed_cluster_keeps_its_data_directory(docker: FakeDocker):
+    docker.set_state(services="server-master-0", data="\n/srv/tiflow\n")
+
+    assert "set TIFLOW_DATA=/srv/tiflow" in docker.rejection("deploy", "1m1e.yaml")
+    assert "must be an absolute path" in docker.rejection("deploy", "1m1e.yaml", TIFLOW_DATA="data")
+    assert docker.run_engine("deploy", "1m1e.yaml", TIFLOW_DATA="/srv/tiflow")[0] == 0
 
 
 def test_an_old_docker_compose_is_rejected_unless_the_plugin_is_installed(docker: FakeDocker):
@@ -164,7 +176,7 @@ def test_a_port_in_use_is_reported_unless_the_cluster_itself_uses_it(docker: Fak
         assert f"port {port} of this machine is in use: stop what listens there" in docker.rejection(
             "deploy", str(file)
         )
-        docker.set_state(services="server-master-0", ports=f"127.0.0.1:{port}->10240/tcp")
+        docker.set_state(services="server-master-0", ports=f'"HostPort":"{port}"')
         code, output = docker.run_engine("deploy", str(file))
 
     assert code == 0, output
@@ -219,7 +231,9 @@ def test_if_a_cluster_does_not_become_ready_the_logs_of_unhealthy_services_are_s
     assert "--tail 3 executor-0" not in output
     assert "--tail 3 prepare" not in output
     assert "READY_S = 7 s" in output.splitlines()[-1]
-    assert "sudo rm -rf /tmp/df/master" in output.splitlines()[-1]
+    assert "rm -rf" not in output, "a master is running"
+    docker.set_state(master="restarting")
+    assert "sudo rm -rf /tmp/df/master" in docker.run_engine("deploy", "1m1e.yaml")[1]
 
 
 def test_logs_work_without_a_file(docker: FakeDocker):

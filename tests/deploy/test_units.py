@@ -1,5 +1,6 @@
 """Tests of the systemd units, as systemd itself parses them."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -27,3 +28,8 @@ def test_units_are_always_restarted_and_survive_tasks_that_run_out_of_memory():
         assert "StartLimitIntervalSec=0" in unit.read_text().partition("[Service]")[0], unit.name
     executor = next(unit for unit in UNITS if "executor" in unit.name).read_text()
     assert "OOMPolicy=continue" in executor, "by default, systemd stops the executor together with the task"
+
+
+def test_masters_executors_and_tasks_have_their_own_users():
+    users = re.findall(r"(?:\nUser|--sandbox-user)=(\S+)", "".join(unit.read_text() for unit in UNITS))
+    assert sorted(users) == ["tiflow-executor", "tiflow-master", "tiflow-task"]

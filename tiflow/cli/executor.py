@@ -27,6 +27,7 @@ POLL_S = 0.2
     "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
 )
 @click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
+@click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables mutual TLS.")

@@ -1,6 +1,8 @@
 """Settings from a TOML file, overridden by the command line. Errors name the key, its value and the remedy."""
 
+import contextlib
 import re
+import stat
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -86,6 +88,8 @@ class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     url: str = ""  #: SQLAlchemy URL; "": SQLite under data-dir
     retention: str = "7d"  #: how long the masters keep finished jobs; after that, only the database has them
+    #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
+    on_lost_data: str = "refuse"
 
     @property
     def retention_ms(self) -> int:
@@ -197,6 +201,7 @@ class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
     #: basic: tasks can only signal their own processes, if the kernel supports this; off: no restrictions
     level: str = "basic"
+    user: str = ""  #: name of the user that runs tasks; "": the user of the executor
 
 
 class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -248,7 +253,8 @@ def load_master(path: str | None, **overrides: Any) -> MasterConfig:
 
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
-    slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path."""
+    slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
+    sandbox_user."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
@@ -301,6 +307,8 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     check_timings(checked, where)
     _check_backoff(config.job_backoff, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
+    if (choice := config.metadata.on_lost_data) not in ("refuse", "restore"):
+        raise InvalidArgument(f"{where('metadata.on-lost-data')} = {show(choice)}: must be one of refuse, restore")
     return checked
 
 
@@ -403,11 +411,16 @@ def metadata_warning(config: MasterConfig) -> str | None:
     )
 
 
-def prepare_data_dir(path: str, key: str = "data-dir") -> Path:
-    """Create the directory and check that it is writable. Raises FailedPrecondition."""
+def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) -> Path:
+    """Create the directory and check that it is writable. `private`: remove the access of other users. Raises
+    FailedPrecondition."""
     directory = Path(path)
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(0o700, parents=True, exist_ok=True)
+        mode = directory.stat().st_mode
+        if private and not mode & stat.S_ISVTX:  # a directory like /tmp is meant to be shared
+            with contextlib.suppress(PermissionError):  # a volume of Kubernetes belongs to root
+                directory.chmod(mode & 0o700)
         with tempfile.TemporaryFile(dir=directory):
             pass
     except OSError as error:
@@ -445,6 +458,7 @@ _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
     "metadata_url": "metadata.url",
 }
 _EXECUTOR_OVERRIDES = _SHARED_OVERRIDES | {
+    "sandbox_user": "sandbox.user",
     "join": "join",
     "slots": "slots",
     "labels": "labels",

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
 from tiflow.config.settings import LimitsConfig
-from tiflow.exec import capacity, disk, procs
+from tiflow.exec import capacity, disk, procs, task_user
 from tiflow.values import show_bytes
 
 CHECK_S = 0.5
@@ -77,6 +77,7 @@ def threads_max(limits: LimitsConfig) -> int:
     return min(limits.threads, capacity.threads_max() // 2)
 
 
+@task_user.file_access()
 def size(directory: str) -> int:
     """Return the disk space that the files of a directory take, in bytes."""
     return sum(_sizes(directory))

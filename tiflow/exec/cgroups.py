@@ -157,6 +157,15 @@ class Cgroups:
         except OSError:
             return False
 
+    def delegate(self, token: str, uid: int) -> bool:
+        """Like `enter`, for a process that sets its memory limit later, as the user `uid`."""
+        if not self.enter(token, 0):
+            return False
+        for name in ("memory.max", "memory.swap.max"):
+            with contextlib.suppress(FileNotFoundError):
+                os.chown(f"{self.path}/{token}/{name}", uid, -1)
+        return True
+
     def end(self, token: str) -> Usage | None:
         """Kill what an exited child has left in its cgroup, and remove the cgroup. Return None if there is none."""
         path = f"{self.path}/{token}"

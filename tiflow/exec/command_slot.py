@@ -10,7 +10,7 @@ import tempfile
 
 from msgspec import msgpack
 
-from tiflow.exec import layout, logs, outputs
+from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.actions import Run
 from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.worker_resources import remove
@@ -43,7 +43,8 @@ class StdoutResult:
         self._size += len(data)
         if self._size <= self._bytes_max and self._error is None:
             try:
-                self._file.write(data)
+                with task_user.file_access():  # it may create the file
+                    self._file.write(data)
             except OSError as error:
                 self._error = error
             self._check_text(data)
@@ -67,7 +68,8 @@ class StdoutResult:
         self._file.seek(0)
         self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
         self._file.seek(0)
-        return keeper.keep(job_uid, group, index, attempt, self._file.read())
+        with task_user.file_access():
+            return keeper.keep(job_uid, group, index, attempt, self._file.read())
 
     def close(self) -> None:
         self._file.close()
@@ -86,9 +88,10 @@ class CommandSlot:
         self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
         self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
         assignment = run.assignment
-        with contextlib.suppress(OSError):  # the command then fails to start, with an error message
-            os.makedirs(self.work_dir, exist_ok=True)
-        self.has_room = os.path.isdir(self.work_dir)
+        with task_user.file_access():
+            with contextlib.suppress(OSError):  # the command then fails to start, with an error message
+                os.makedirs(self.work_dir, exist_ok=True)
+            self.has_room = os.path.isdir(self.work_dir)
         log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
         for stream in logs.STREAMS:
             path = logs.log_path(
@@ -145,8 +148,9 @@ class CommandSlot:
             os.close(fd)
         self._pipes.clear()
 
+    @task_user.file_access()
     def _has_left_files(self) -> bool:
-        with contextlib.suppress(FileNotFoundError), os.scandir(self.work_dir) as entries:
+        with contextlib.suppress(OSError), os.scandir(self.work_dir) as entries:
             return next(entries, None) is not None
         return False
 
@@ -169,7 +173,8 @@ class CommandSlot:
 def discard(work_dir: str) -> None:
     """Remove the working directory of a process that has exited."""
     try:
-        os.rmdir(work_dir)
+        with task_user.file_access():
+            os.rmdir(work_dir)
     except FileNotFoundError:
         pass
     except OSError:  # not empty

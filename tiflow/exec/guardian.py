@@ -38,6 +38,7 @@ from tiflow import stderr
 from tiflow.exec import cgroups, guardian_protocol, procs, program, sandbox
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.task_user import TaskUser
 
 if TYPE_CHECKING:  # slow to import: `main` does it after the reaper was forked
     from tiflow.exec.worker import Settings
@@ -55,9 +56,14 @@ _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 class Guardian:
     def __init__(
-        self, agent: socket.socket, cgroups: Cgroups | None = None, enter_sandbox: Callable[[], None] = lambda: None
+        self,
+        agent: socket.socket,
+        cgroups: Cgroups | None = None,
+        enter_sandbox: Callable[[], None] = lambda: None,
+        user: TaskUser | None = None,
     ) -> None:
-        """`enter_sandbox`: called in each child before it runs code of a task."""
+        """`enter_sandbox`: called in each child before it runs code of a task. `user`: runs the tasks."""
+        self._user = user
         self._agent = agent
         self._cgroups = cgroups
         self._enter_sandbox = enter_sandbox
@@ -210,7 +216,7 @@ class Guardian:
             if order["op"] == "worker":
                 self._run_worker(fds, order["token"])
             else:
-                program.become(order, fds, self._usual_files, self._cgroups)
+                program.become(order, fds, self._usual_files, self._cgroups, self._user)
         except program.CannotStart as error:
             failure = {"op": "error", "token": order["token"], "error": str(error)[:_ERROR_MAX], "final": error.final}
             line = json.dumps(failure, ensure_ascii=False) + "\n"
@@ -236,6 +242,10 @@ class Guardian:
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         gc.enable()
         cgroups = self._cgroups.path if self._cgroups is not None and self._cgroups.memory else ""
+        if self._user is not None:
+            if self._cgroups is not None and not (cgroups and self._cgroups.delegate(token, self._user.uid)):
+                cgroups = ""
+            self._user.become()
         settings = self._settings.of(token, cgroups)
         worker.serve(socket.socket(fileno=fds[0]), fds[1], settings)
 
@@ -386,11 +396,12 @@ def main() -> None:
     """Run the guardian and its reaper.
 
     Arguments: descriptors of the agent's socket and of the data directory's lock; the directory of the cgroups,
-    whether they limit memory, and their limit on threads (each empty without cgroups); the kind of sandbox."""
+    whether they limit memory, and their limit on threads (each empty without cgroups); the kind of sandbox; the
+    user of tasks (empty: the same)."""
     agent = socket.socket(fileno=int(sys.argv[1]))
     environ = dict(os.environ)
     lock = int(sys.argv[2])
-    path, memory, threads_max, kind = sys.argv[3:]
+    path, memory, threads_max, kind, user = sys.argv[3:]
     for fd in (agent.fileno(), lock):
         os.set_inheritable(fd, False)  # not for programs; worker processes do not exec, and keep the lock
     # the guardian exits with the agent. Signals are blocked, not ignored, so that a starting child gets its own
@@ -405,7 +416,7 @@ def main() -> None:
     gc.disable()  # a collection would copy pages shared with worker processes; the main loop creates no cycles
     gc.freeze()
     found = Cgroups(path, memory=bool(memory), threads_max=int(threads_max)) if path else None
-    guardian = Guardian(agent, found, sandbox.rules(kind, executor))
+    guardian = Guardian(agent, found, sandbox.rules(kind, executor), TaskUser.named(user) if user else None)
     try:
         final_report = guardian.run()
     except Exception:  # noqa: BLE001  exit even if stderr is blocked: only then are the tasks killed

@@ -20,6 +20,7 @@ from tiflow.spec.model import Limits
 SILENCE_S_MAX = 3.0  #: a guardian that does not reply to leases for this long hangs
 UNANSWERED_MAX = 4  #: leases; if the agent itself was stopped for a while, only one is unanswered
 KILL_S_MAX = 0.5  #: less than the time that the leader waits in addition to a TTL
+NEEDED_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "GRPC_")  #: prefixes; read by Python or the reporter
 
 log = structlog.get_logger()
 
@@ -41,12 +42,17 @@ class GuardianClient:
         self.until_ns = 0  #: end of the lease as sent to the guardian, CLOCK_BOOTTIME
 
     @classmethod
-    def start(cls, lock_fd: int, cgroups: Cgroups | None = None, sandbox: str = "none") -> "GuardianClient":
-        """Start the guardian. It keeps `lock_fd` open while children may be alive. `sandbox`: kind of sandbox."""
+    def start(
+        cls, lock_fd: int, cgroups: Cgroups | None = None, sandbox: str = "none", user: str = ""
+    ) -> "GuardianClient":
+        """Start the guardian. It keeps `lock_fd` open while children may be alive. `sandbox`: kind of sandbox.
+        `user`: name of the user of tasks; "": the user of this process."""
         options = ["", "", ""]
         if cgroups is not None:
             options = [cgroups.path, "memory" * cgroups.memory, str(cgroups.threads_max)]
-        options.append(sandbox)
+        options += [sandbox, user]
+        # worker processes are forks of the guardian, so a task can find its environment in their memory
+        env = {name: value for name, value in os.environ.items() if not user or name.startswith(NEEDED_VARIABLES)}
         agent_end, guardian_end = socket.socketpair()
         with guardian_end:
             process = subprocess.Popen(
@@ -54,7 +60,7 @@ class GuardianClient:
                 procs.tiflow_program("guardian", str(guardian_end.fileno()), str(lock_fd), *options),
                 pass_fds=[guardian_end.fileno(), lock_fd],
                 # worker processes inherit it: hash(key) is the same on all executors, for example for partitioning
-                env={"PYTHONHASHSEED": "0"} | os.environ,
+                env={"PYTHONHASHSEED": "0"} | env,
                 start_new_session=True,  # Ctrl-C must reach the agent only, which shuts the guardian down
             )
         procs.become_subreaper()  # if the guardian is killed, its children become children of this process

@@ -13,12 +13,16 @@ Standard library only: worker processes import this.
 
 import os
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from typing import TypeAlias
 
 from tiflow.exec import logs
 
 KINDS = ("results", "files", "logs")
+#: `task_user.file_access`, for all kinds but logs; not imported, because members would start more slowly
+Access: TypeAlias = Callable[[], AbstractContextManager[None]]
 
 
 def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
@@ -36,9 +40,13 @@ def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int
     return sorted((path.parent.name, int(index), int(attempt), str(path)) for path, (index, _, attempt) in tasks)
 
 
-def job_uids(data_dir: str) -> list[int]:
+def job_uids(data_dir: str, as_task: Access) -> list[int]:
     """Return the uids of the jobs that have results, files or logs here."""
-    return sorted({uid for kind in KINDS for uid in logs.job_uids(f"{data_dir}/{kind}")})
+    uids: set[int] = set()
+    for kind in KINDS:
+        with nullcontext() if kind == "logs" else as_task():
+            uids.update(logs.job_uids(f"{data_dir}/{kind}"))
+    return sorted(uids)
 
 
 def mark_shared(data_dir: str, job_uid: int) -> None:
@@ -54,9 +62,10 @@ def has_shared(data_dir: str, job_uid: int) -> bool:
     return os.path.exists(f"{data_dir}/results/{job_uid}/shared")
 
 
-def remove_job(data_dir: str, job_uid: int, groups: Collection[str] = ()) -> None:
+def remove_job(data_dir: str, job_uid: int, groups: Collection[str], as_task: Access) -> None:
     """Remove the results, files and logs of a job, or of some of its groups."""
     for kind in KINDS:
         job = f"{data_dir}/{kind}/{job_uid}"
         for path in [f"{job}/{group}" for group in groups] or [job]:
-            shutil.rmtree(path, ignore_errors=True)
+            with nullcontext() if kind == "logs" else as_task():
+                shutil.rmtree(path, ignore_errors=True)

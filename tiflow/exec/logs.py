@@ -245,5 +245,5 @@ def _size(path: str) -> int:
 def _names(directory: str) -> list[str]:
     try:
         return os.listdir(directory)
-    except FileNotFoundError:
+    except (FileNotFoundError, PermissionError):  # a task may have changed its mode
         return []

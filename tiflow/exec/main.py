@@ -24,7 +24,7 @@ from tiflow import __version__, eventloop
 from tiflow import log as logging_setup
 from tiflow.config.settings import ExecutorConfig, check_executor, prepare_data_dir
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import capacity, cgroups, procs, sandbox
+from tiflow.exec import capacity, cgroups, procs, sandbox, task_user
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Bounds, threads_max
 from tiflow.exec.disk import DiskMonitor
@@ -65,15 +65,19 @@ def run(config: ExecutorConfig) -> int:
 
 def _run(config: ExecutorConfig) -> int:
     restart = procs.Restart()
-    data_dir = prepare(config.data_dir)
+    user = _task_user(config)
+    data_dir = prepare(config.data_dir, private=user is None)
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
-        shutil.rmtree(f"{data_dir}/work", ignore_errors=True)
+        with task_user.file_access():
+            shutil.rmtree(f"{data_dir}/work", ignore_errors=True)
         kind = sandbox.NONE if config.sandbox.level == "off" else sandbox.best()
         # with the location: a copy of the data directory must not clear the cgroup of the original
-        guardian = GuardianClient.start(lock_fd, _cgroups(config, f"{uid}-{location(data_dir)}"), kind)
+        guardian = GuardianClient.start(
+            lock_fd, _cgroups(config, f"{uid}-{location(data_dir)}"), kind, config.sandbox.user
+        )
         try:
-            settings = _task_settings(config, data_dir)  # first: tasks must not inherit the variables of gRPC
+            settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
             eventloop.run(_serve(config, settings, uid, guardian, restart, kind))
@@ -83,18 +87,27 @@ def _run(config: ExecutorConfig) -> int:
     return 0
 
 
-def prepare(path: str) -> str:
+def _task_user(config: ExecutorConfig) -> task_user.TaskUser | None:
+    if not config.sandbox.user:
+        return None
+    try:
+        return task_user.set_up(config.sandbox.user, config.data_dir, config.security.key_path)
+    except task_user.Unusable as error:
+        raise FailedPrecondition(f"sandbox.user = {config.sandbox.user}: {error}") from None
+
+
+def prepare(path: str, *, private: bool = True) -> str:
     """Create the data directory if needed, and return its absolute path. Raises FailedPrecondition."""
-    data_dir = prepare_data_dir(path).absolute()
+    data_dir = prepare_data_dir(path, private=private).absolute()
     for part in ("logs", "results"):
-        (data_dir / part).mkdir(exist_ok=True)
+        (data_dir / part).mkdir(0o700, exist_ok=True)
     return str(data_dir)
 
 
 @contextlib.contextmanager
 def lock(data_dir: str, wait_s: float = LOCK_S_MAX) -> Iterator[int]:
     """Lock the data directory, and yield the descriptor of the lock. Raises FailedPrecondition."""
-    fd = os.open(f"{data_dir}/lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    fd = os.open(f"{data_dir}/lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         until = time.monotonic() + wait_s
         while True:
@@ -130,6 +143,7 @@ def identity(data_dir: str) -> str:
         ) from None
     draft = path.with_suffix(".tmp")
     with open(draft, "wb") as file:
+        os.fchmod(file.fileno(), 0o600)
         file.write(msgspec.json.encode(_Saved(uid)))
         file.flush()
         os.fsync(file.fileno())
@@ -296,7 +310,7 @@ def _tls(config: ExecutorConfig) -> "Tls | None":
     return tls
 
 
-def _task_settings(config: ExecutorConfig, data_dir: str) -> "Settings":
+def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None) -> "Settings":
     from tiflow.exec.worker import Settings
 
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
@@ -305,7 +319,7 @@ def _task_settings(config: ExecutorConfig, data_dir: str) -> "Settings":
         work_dir=f"{data_dir}/work",
         log_bytes_max=config.log_bytes_max,
         result_bytes_max=config.result_bytes_max,
-        env=passed | config.env,
+        env=passed | (user.variables if user else {}) | config.env,
         preload=config.worker.preload,
         tasks_max=config.worker.tasks_max,
         growth_bytes_max=config.worker.growth_bytes_max,

@@ -10,13 +10,14 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import BinaryIO, TypedDict
 
-from tiflow.exec import layout
+from tiflow.exec import layout, task_user
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
 NAMED_MAX = 5  #: file names in a log line
 
 
+@task_user.file_access()
 def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files.
@@ -70,9 +71,10 @@ def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
             yield KeptFile(group=group, index=index, attempt=attempt, name=name, size_bytes=size)
 
 
+@task_user.file_access()
 def open_kept(path: str, name: str) -> BinaryIO:
-    """Open a file in a directory that `collect` has created. Raises FileNotFoundError, also for paths that leave
-    it."""
+    """Open a file in a directory of results or output files. Raises FileNotFoundError, also for paths that leave
+    it, and PermissionError."""
     file = f"{path}/{name}"
     if not os.path.isfile(file) or os.path.realpath(file) != f"{os.path.realpath(path)}/{name}":
         raise FileNotFoundError(name)

@@ -15,6 +15,7 @@ from typing import Never
 from tiflow.exec import MEMBER_FD_VARIABLE, procs
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.task_user import TaskUser
 
 #: the machine or this process lacks resources temporarily
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
@@ -28,7 +29,7 @@ class CannotStart(Exception):
         self.final = final
 
 
-def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | None) -> Never:
+def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | None, user: TaskUser | None) -> Never:
     """Replace this process by the program of a message of `GuardianClient.start_command`.
 
     Args:
@@ -36,6 +37,7 @@ def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | 
         usual_files: The soft limit on open files, unless `order` has a limit.
         cgroups: If given, the process creates its own cgroup, to limit its total memory if possible. Otherwise each
             of its processes has a memory limit.
+        user: If given, the program runs as this user.
 
     Raises:
         CannotStart: The program cannot be executed.
@@ -50,10 +52,12 @@ def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | 
             env |= {MEMBER_FD_VARIABLE: str(fds[2])}
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             signal.signal(signum, signal.SIG_DFL)
-        if cwd:
-            _enter(cwd, order["directory"])
         limits = order["limits"]
         bounded = cgroups is not None and cgroups.enter(order["token"], limits["memory_bytes"])
+        if user is not None:
+            user.become()
+        if cwd:
+            _enter(cwd, order["directory"])
         procs.limit_open_files(usual_files)
         procs.limit(limits, memory=not bounded)
         _execute(order["argv"], env)

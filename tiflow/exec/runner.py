@@ -10,7 +10,7 @@ from typing import Any
 import structlog
 
 from tiflow import shared_store
-from tiflow.exec import capacity, layout, member_protocol, procs
+from tiflow.exec import capacity, layout, member_protocol, procs, task_user
 from tiflow.exec.actions import Action, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
@@ -150,7 +150,7 @@ class Runner:
 
     def kept_jobs(self) -> list[int]:
         """Return the uids of the jobs that have results or logs here."""
-        return layout.job_uids(self.settings.data_dir)
+        return layout.job_uids(self.settings.data_dir, task_user.file_access)
 
     def remove_jobs(self, job_uids: Sequence[int], groups: Sequence[str] = ()) -> None:
         """Remove the results and logs of deleted jobs, or of some of their groups, in the background."""
@@ -167,12 +167,13 @@ class Runner:
         data_dir, url = self.settings.data_dir, self.settings.results_url.rstrip("/")
         for uid in job_uids:
             try:
-                for group in (groups or ("",)) if url and layout.has_shared(data_dir, uid) else ():
-                    shared_store.remove(f"{url}/{uid}/{group}".rstrip("/"))
+                with task_user.file_access():
+                    for group in (groups or ("",)) if url and layout.has_shared(data_dir, uid) else ():
+                        shared_store.remove(f"{url}/{uid}/{group}".rstrip("/"))
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
                 continue  # the mark stays, so that the removal is retried after the next `Kept` message
-            layout.remove_job(data_dir, uid, groups)
+            layout.remove_job(data_dir, uid, groups, task_user.file_access)
 
     async def all_killed(self) -> None:
         """Wait until a KillAll in progress is complete."""

@@ -1,6 +1,7 @@
 """The gRPC server of an executor: large results, output files and logs, and requests to members."""
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
-from tiflow.exec import layout, logs, outputs
+from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.members import Members
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.rpc import status
@@ -55,7 +56,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         """Read items in a separate thread, because the file system may hang."""
         loop = asyncio.get_running_loop()
         try:
-            items = await loop.run_in_executor(self._reader, read_items, request.glob, request.file)
+            items = await loop.run_in_executor(
+                self._reader, task_user.file_access()(read_items), request.glob, request.file
+            )
             return pb.ReadItemsReply(items=items_encode(items))
         except TiflowError as error:
             await status.abort(context, error)
@@ -69,8 +72,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
                 if request.file:
                     file = outputs.open_kept(layout.files_path(*task), request.file)
                 else:
-                    file = open(layout.result_path(*task), "rb")  # noqa: ASYNC230, SIM115  a local file; closed below
-            except FileNotFoundError:
+                    file = outputs.open_kept(*os.path.split(layout.result_path(*task)))
+            except (FileNotFoundError, PermissionError):
                 what = f"file {request.file}" if request.file else "result"
                 raise NotFound(
                     f"{what} of task {request.index} of group {group} of the job with uid {request.job_uid}, attempt"
@@ -84,7 +87,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
         found = outputs.kept(self._data_dir, request.job_uid)
-        while files := await asyncio.to_thread(lambda: list(islice(found, FILES_PER_MESSAGE))):
+        take = task_user.file_access()(lambda: list(islice(found, FILES_PER_MESSAGE)))
+        while files := await asyncio.to_thread(take):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:

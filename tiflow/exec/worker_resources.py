@@ -8,8 +8,8 @@ import time
 
 from msgspec.structs import asdict
 
-from tiflow.exec import procs
-from tiflow.exec.cgroups import Cgroups
+from tiflow.exec import procs, task_user
+from tiflow.exec.cgroups import Cgroups, limit_memory
 from tiflow.spec.model import Limits
 
 _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
@@ -26,7 +26,11 @@ def apply_limits(limits: Limits, cgroup: str) -> None:
     """Limit this process and its future children permanently. `cgroup`: path of a cgroup to create for the memory
     limit; "": the limit applies to each process."""
     bounded = False
-    if limits.memory_bytes and cgroup:
+    if limits.memory_bytes and os.path.isdir(cgroup):  # see `Cgroups.delegate`
+        with contextlib.suppress(OSError):
+            limit_memory(cgroup, limits.memory_bytes)
+            bounded = True
+    elif limits.memory_bytes and cgroup:
         directory, token = os.path.split(cgroup)
         bounded = Cgroups(directory, memory=True).enter(token, limits.memory_bytes)
     procs.limit(asdict(limits), memory=not bounded)
@@ -83,6 +87,7 @@ class WorkDirectory:
         os.fchdir(self._fd)
 
 
+@task_user.file_access()
 def remove(path: str) -> None:
     """Remove a file or a directory tree, as far as possible."""
     with contextlib.suppress(OSError):

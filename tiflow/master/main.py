@@ -31,7 +31,7 @@ from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.service import Service
 from tiflow.master.session_input import session_handler
-from tiflow.master.takeover import take_over
+from tiflow.master.takeover import lead_unless_data_is_lost, take_over
 from tiflow.meta.tables import open_engine
 from tiflow.raft.api import Member
 from tiflow.raft.library import Fatal
@@ -174,12 +174,15 @@ class _Master:
                 await _cancel(next_role, *([leading] if leading is not None else []))
 
     async def _lead(self, term: int) -> None:
+        await lead_unless_data_is_lost(
+            self.config, self.raft.cluster_id, self.machine, lambda: self._lead_term(term), restore=self.restore
+        )
+
+    async def _lead_term(self, term: int) -> None:
         while self.raft.is_leader and self.raft.term == term:
             self.proposer.begin_term()
             try:
-                await take_over(
-                    metadata_url(self.config), self.raft, self.machine, self.proposer, wanted=self.restore
-                )
+                await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("leadership_ended", term=term, reason=str(error))
                 await asyncio.sleep(LEAD_RETRY_S)

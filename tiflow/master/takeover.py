@@ -1,19 +1,21 @@
-"""The first leader of a new cluster takes over the jobs of a lost one: `tiflow master --restore-from-metadata`."""
+"""The first leader of a new cluster takes over the jobs of a lost one, or refuses to run without them."""
 
 import asyncio
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 import structlog
 from msgspec import MsgspecError, msgpack
 
+from tiflow.config.settings import MasterConfig
 from tiflow.errors import FailedPrecondition, Rejected, Unavailable
+from tiflow.master.metadata import metadata_url
 from tiflow.master.proposer import Proposer
 from tiflow.meta.records import JobRow
 from tiflow.meta.schema import NewerSchema
 from tiflow.meta.tables import open_engine, reason
-from tiflow.meta.takeover import LostCluster, adopt, find
+from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
 from tiflow.raft.node import RaftNode
 from tiflow.sched.commands import CancelJob, RestoreJob
 from tiflow.sched.machine import Machine
@@ -21,26 +23,73 @@ from tiflow.sched.model import JobState
 from tiflow.spec.model import JobSpec
 
 RETRY_S = 0.5
+CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
 JOBS_AT_ONCE = 100
 
 T = TypeVar("T")
 log = structlog.get_logger()
 
 
-async def take_over(url: str, raft: RaftNode, machine: Machine, proposer: Proposer, *, wanted: bool) -> None:
+async def lead_unless_data_is_lost(
+    config: MasterConfig,
+    cluster_id: str,
+    machine: Machine,
+    lead: Callable[[], Coroutine[Any, Any, None]],
+    *,
+    restore: bool,
+) -> None:
+    """Run `lead`. Raises FailedPrecondition if this cluster is empty and its database has unfinished jobs of another
+    one. Scheduling must work without the database, so the check continues in the background if that is down."""
+    state, metadata = machine.state, config.metadata
+    if restore or metadata.on_lost_data == "restore" or not metadata.url or state.persisted or state.restored_from:
+        await lead()
+        return
+    tasks = [asyncio.create_task(_check_database(config, cluster_id, machine))]
+    try:
+        for task in (await asyncio.wait(tasks, timeout=0 if state.jobs else CHECK_S_MAX))[0]:
+            task.result()
+        tasks.append(asyncio.create_task(lead()))
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            if not task.cancelling():  # a second cancellation would interrupt its cleanup
+                task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _check_database(config: MasterConfig, cluster_id: str, machine: Machine) -> None:
+    engine = open_engine(config.metadata.url)
+    try:
+        jobs = await _retry_while_unavailable(lambda: foreign_jobs(engine, cluster_id), "metadata_check_delayed")
+    finally:
+        engine.dispose()
+    if jobs and (machine.state.jobs or machine.state.deleted):  # an exit would stop these jobs, too
+        log.error("jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database")
+    elif jobs:
+        raise FailedPrecondition(
+            f"data-dir = {config.data_dir}: has no jobs, but the metadata database has unfinished jobs of another "
+            f"cluster ({jobs}); use the data directories of that cluster; or, if they are lost, start all masters "
+            "with --restore-from-metadata; or give this cluster its own database ([metadata] url)"
+        )
+
+
+async def take_over(
+    config: MasterConfig, raft: RaftNode, machine: Machine, proposer: Proposer, *, wanted: bool
+) -> None:
     """Take over the jobs of a lost cluster, before any task is placed. If a leader fails halfway, the next one
-    continues. With `wanted` false only a takeover that has begun is completed. Raises FailedPrecondition (this
-    cluster cannot take over the database), TiflowError (leadership was lost)."""
+    continues. Unless `wanted` or `metadata.on-lost-data` asks for it, only a takeover that has begun is completed.
+    Raises FailedPrecondition (this cluster cannot take over the database), TiflowError (leadership was lost)."""
     state = machine.state
-    if state.persisted or not (wanted or state.restored_from):
+    required = wanted or bool(state.restored_from)
+    if state.persisted or not (required or (config.metadata.url and config.metadata.on_lost_data == "restore")):
         return
     if not state.restored_from and (state.jobs or state.deleted):
         log.warning("restore_ignored", reason="this cluster already has jobs")
         return
-    engine = open_engine(url)
+    engine = open_engine(metadata_url(config))
     try:
         while True:
-            lost = await _retry_while_unavailable(lambda: find(engine, raft.cluster_id))
+            lost = await _retry_while_unavailable(lambda: find(engine, raft.cluster_id, required=required))
             if lost is None or await _import(engine, lost, raft, machine, proposer):
                 return
             await asyncio.sleep(RETRY_S)
@@ -91,7 +140,7 @@ async def _restore(row: JobRow, lost: LostCluster, proposer: Proposer) -> None:
         log.error("restore_refused", job_id=row.id, uid=row.uid, reason=str(error))
 
 
-async def _retry_while_unavailable(work: Callable[[], T]) -> T:
+async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_delayed") -> T:
     """Run `work` in a thread, and retry while the database is unavailable."""
     logged = ""
     while True:
@@ -100,5 +149,5 @@ async def _retry_while_unavailable(work: Callable[[], T]) -> T:
         except (sa.exc.SQLAlchemyError, Unavailable, NewerSchema) as error:
             if (text := reason(error)) != logged:
                 logged = text
-                log.warning("restore_delayed", reason=text)
+                log.warning(event, reason=text)
         await asyncio.sleep(RETRY_S)

@@ -11,7 +11,7 @@ from tiflow.meta import schema
 from tiflow.meta.history import History
 from tiflow.meta.records import JobRow
 from tiflow.meta.store import read_projection
-from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOB_FENCES, JOBS, PROJECTION
+from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOB_FENCES, JOBS, PROJECTION, TERMINAL
 from tiflow.sched.model import JobState
 
 #: Distance between the last known revision of the lost cluster and the first of the new one. The lost cluster may
@@ -33,12 +33,15 @@ class LostCluster(Struct, frozen=True):
         return self.revision + REVISIONS_BEYOND
 
 
-def find(engine: sa.Engine, own_id: str) -> LostCluster | None:
+def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluster | None:
     """Return the lost cluster that owns the database; None if the database already belongs to this cluster. Raises
-    FailedPrecondition (the database does not belong to a cluster yet), NewerSchema, SQLAlchemyError, Unavailable."""
+    FailedPrecondition (the database does not belong to a cluster yet, and one is `required`), NewerSchema,
+    SQLAlchemyError, Unavailable."""
     schema.ensure(engine)
     found = read_projection(engine)
     if found is None:
+        if not required:
+            return None
         raise FailedPrecondition(
             "--restore-from-metadata: the database does not belong to a cluster yet; check [metadata] url, or start "
             "without this option"
@@ -47,6 +50,16 @@ def find(engine: sa.Engine, own_id: str) -> LostCluster | None:
     if cluster_id == own_id:
         return None
     return LostCluster(cluster_id, position.revision, History(engine, cluster_id).unfinished())
+
+
+def foreign_jobs(engine: sa.Engine, own_id: str) -> int:
+    """Count the unfinished jobs, if the database belongs to another cluster. Only reads. Raises SQLAlchemyError."""
+    found = read_projection(engine) if sa.inspect(engine).has_table(PROJECTION.name) else None
+    if found is None or found[0] == own_id:
+        return 0
+    unfinished = sa.select(sa.func.count()).where(JOBS.c.state.not_in(TERMINAL))
+    with engine.connect() as connection:
+        return connection.execute(unfinished).scalar_one()
 
 
 def adopt(engine: sa.Engine, lost: LostCluster, own_id: str, uids: Mapping[int, int]) -> bool:

@@ -179,7 +179,7 @@ def restore(
     """
     if directory.exists() and any(directory.iterdir()):
         raise AlreadyExists(f"{directory}: not empty; restore into another data-dir, or remove its contents")
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
     write_snapshot(directory / "snapshot", backup.last_index, backup.last_term, backup.state)
     file = JournalFile(directory)
     try:

@@ -139,7 +139,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self.fatal = self._loop.create_future()
         self.fatal.add_done_callback(lambda future: future.cancelled() or future.exception())  # mark as read
-        self._directory.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(0o700, parents=True, exist_ok=True)
         self._lock = DirectoryLock(self._directory)
         try:
             self._open()

@@ -309,7 +309,9 @@ def initial_records(term: int, index: int, last_term: int) -> list[Op]:
 def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
     """Replace the contents of `path`. After a crash, it has the old or the new ones, with `fsync` the new ones."""
     temporary = path.with_suffix(".tmp")
-    with temporary.open("wb") as file:
+    temporary.unlink(missing_ok=True)  # an existing file would keep its mode
+    # only for the owner: a backup contains the environment variables of all jobs
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(content)
         file.flush()
         if fsync:

@@ -11,21 +11,24 @@ services:
   server-master-0:
     extends: {file: base.yaml, service: master}
     command: [master, --config, /config/master.toml, --name, server-master-0, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-0:10240"]
-    depends_on: {prepare: {condition: service_completed_successfully}, mysql: {condition: service_healthy}}
-    volumes: ["/tmp/df/master/1:/tmp/df/master"]
+    depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
+    volumes: ["${TIFLOW_DATA:-/tmp/df/master}/1:/tmp/df/master"]
     ports: ["127.0.0.1:10240:10240", "127.0.0.1:10250:10250"]
   executor-0:
     extends: {file: base.yaml, service: executor}
-    command: [executor, --config, /config/executor.toml, --name, executor-0, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
+    command: [executor, --config, /config/executor.toml, --sandbox-user, tiflow-task, --name, executor-0, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
     depends_on: {server-master-0: {condition: service_started}}
   executor-1:
     extends: {file: base.yaml, service: executor}
-    command: [executor, --config, /config/executor.toml, --name, executor-1, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-1:10241"]
+    command: [executor, --config, /config/executor.toml, --sandbox-user, tiflow-task, --name, executor-1, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-1:10241"]
     depends_on: {server-master-0: {condition: service_started}}
   executor-2:
     extends: {file: base.yaml, service: executor}
-    command: [executor, --config, /config/executor.toml, --name, executor-2, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-2:10241"]
+    command: [executor, --config, /config/executor.toml, --sandbox-user, tiflow-task, --name, executor-2, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-2:10241"]
     depends_on: {server-master-0: {condition: service_started}}
+
+networks:
+  database: {internal: true}
 
 volumes:
   mysql: {}

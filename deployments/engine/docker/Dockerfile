@@ -33,18 +33,21 @@ LABEL org.opencontainers.image.title="tiflow" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
-RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin && \
+RUN apt-get update && apt-get install -y --no-install-recommends curl tini && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin && \
     groupadd --gid 10001 tiflow && useradd --uid 10001 --gid 10001 --home-dir /data --shell /usr/sbin/nologin tiflow && \
-    install -d -o tiflow -g tiflow /data /certs /tmp/df/master /tmp/df/executor
+    groupadd --gid 10002 tiflow-task && useradd --uid 10002 --gid 10002 --home-dir /tmp --shell /usr/sbin/nologin tiflow-task && \
+    install -d -o tiflow -g tiflow /data /certs && \
+    install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor
 COPY --from=build /opt/tiflow /opt/tiflow
 COPY conf /etc/tiflow
 COPY examples /opt/tiflow/examples
 COPY deployments/engine/docker/tiflow /tiflow
-COPY deployments/engine/docker/health.py /health.py
+COPY deployments/engine/docker/health.sh /health.sh
 ENV PATH=/opt/tiflow/bin:$PATH PYTHONUNBUFFERED=1
+# For masters and clients. Start executors as root with --sandbox-user=tiflow-task, as docker-compose and helm do.
 USER 10001:10001
 WORKDIR /data
 EXPOSE 10240 10241 10250
-HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=6 CMD ["python3", "/health.py"]
+HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=6 CMD ["/health.sh"]
 ENTRYPOINT ["/tiflow"]
 CMD ["--help"]

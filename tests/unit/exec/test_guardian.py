@@ -75,7 +75,7 @@ def run(**order: object) -> tuple[str, bool]:
     if pid == 0:
         try:
             fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), None)
+            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), None, None)
         except program.CannotStart as error:
             os.write(write_end, json.dumps([str(error), error.final]).encode())
         finally:

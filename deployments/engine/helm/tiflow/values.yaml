@@ -31,6 +31,9 @@ executor:
   replicas: 4
   # Tasks that run at the same time. 0: number of cores of the container
   slots: 0
+  # User of the image that runs the tasks. The executor then runs as root with four capabilities, which the Pod Security
+  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor and can read its key.
+  taskUser: tiflow-task
   labels: {}
   # Additional settings (TOML, see conf/executor.toml). The chart sets addresses, join, data-dir and [security].
   config: ""
@@ -57,7 +60,8 @@ metadata:
     # Install MySQL with this chart, in one pod. For production, use your own server (externalUrlSecret).
     enabled: true
     image: mysql:8.4
-    # empty: generated at installation and stored in the Secret RELEASE-metastore-framework-mysql
+    # empty: generated at installation and stored in the Secret RELEASE-metastore-framework-mysql, which
+    # `helm uninstall` keeps
     password: ""
     rootPassword: ""
     storage:
@@ -76,7 +80,7 @@ tls:
   # localhost. Executors: *.RELEASE-executor.NAMESPACE.svc.
   serverMasterSecret: ""
   executorSecret: ""
-  # For `helm test`: any certificate from the same authority.
+  # For `helm test` and chaosTestCase: a certificate of their own from the same authority. Empty: there is no test.
   clientSecret: ""
   certManager:
     # Create the Secrets with cert-manager.

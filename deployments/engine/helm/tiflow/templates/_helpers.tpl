@@ -94,5 +94,5 @@ insecure = true
 {{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-executor-tls{{ else }}{{ required "tls.executorSecret: name the Secret with the executors' ca.crt, tls.crt and tls.key, or set tls.certManager.enabled" .Values.tls.executorSecret }}{{ end }}
 {{- end }}
 {{- define "tiflow.clientSecret" -}}
-{{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-client-tls{{ else }}{{ .Values.tls.clientSecret | default (include "tiflow.executorSecret" .) }}{{ end }}
+{{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-client-tls{{ else }}{{ required "tls.clientSecret: name the Secret with a client's ca.crt, tls.crt and tls.key, or set tls.certManager.enabled" .Values.tls.clientSecret }}{{ end }}
 {{- end }}

@@ -48,7 +48,17 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ int .Values.executor.terminationGracePeriodSeconds }}
+      {{- if .Values.executor.taskUser }}
+      # Kubernetes gives capabilities only to root. fsGroup would make the key readable by a group.
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
+        {{- with omit .Values.podSecurityContext "runAsNonRoot" "runAsUser" "runAsGroup" "fsGroup" "fsGroupChangePolicy" }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- else }}
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -73,6 +83,9 @@ spec:
             {{- range $key, $value := .Values.executor.labels }}
             - --labels={{ $key }}={{ $value }}
             {{- end }}
+            {{- with .Values.executor.taskUser }}
+            - --sandbox-user={{ . }}
+            {{- end }}
             - --log-level={{ .Values.executor.logLevel }}
           env:
             - name: POD_NAME
@@ -94,7 +107,11 @@ spec:
             periodSeconds: 2
             failureThreshold: 60
           resources: {{- toYaml .Values.executor.resources | nindent 12 }}
-          securityContext: {{- include "tiflow.containerSecurity" . | nindent 12 }}
+          {{- $security := include "tiflow.containerSecurity" . | fromYaml }}
+          {{- if .Values.executor.taskUser }}
+          {{- $_ := set $security.capabilities "add" (list "CHOWN" "KILL" "SETGID" "SETUID") }}
+          {{- end }}
+          securityContext: {{- toYaml $security | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
@@ -109,7 +126,7 @@ spec:
           configMap: {name: {{ .Release.Name }}-config}
         {{- if .Values.tls.enabled }}
         - name: certs
-          secret: {secretName: {{ include "tiflow.executorSecret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "tiflow.executorSecret" . }}, defaultMode: 0400}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

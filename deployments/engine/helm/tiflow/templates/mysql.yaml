@@ -8,6 +8,9 @@ kind: Secret
 metadata:
   name: {{ $mysql }}
   labels: {{- include "tiflow.labels" . | nindent 4 }}
+  annotations:
+    # `helm uninstall` keeps the volume of MySQL, so the next installation needs the same passwords
+    helm.sh/resource-policy: keep
 type: Opaque
 stringData:
   password: {{ $password | quote }}

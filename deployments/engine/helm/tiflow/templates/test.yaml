@@ -1,3 +1,4 @@
+{{- if or (not .Values.tls.enabled) .Values.tls.certManager.enabled .Values.tls.clientSecret }}
 # `helm test RELEASE` checks that the masters have a leader, that an executor has joined, and that a job runs.
 apiVersion: v1
 kind: Pod
@@ -52,3 +53,4 @@ spec:
     - name: certs
       secret: {secretName: {{ include "tiflow.clientSecret" . }}, defaultMode: 0440}
     {{- end }}
+{{- end }}
