@@ -4,10 +4,12 @@ import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 from tests.cluster.clocks import WrongClocks
 from tests.cluster.harness import Cluster, eventually
-from tiflow.master.clocks import correction_ms
+from tiflow import MasterInfo
+from tiflow.master.clocks import Clocks, correction_ms
 
 NewCluster = Callable[..., Cluster]
 
@@ -68,3 +70,13 @@ def test_a_leader_whose_clock_jumps_fires_nothing_and_resigns(new_cluster: NewCl
 def test_only_a_majority_on_one_side_corrects_a_clock():
     cases = [[900], [0, 900], [-900, 900], [900, 5_000], [-5_000, -900], [400, 400]]
     assert [correction_ms(offsets, 3) for offsets in cases] == [0, 0, 0, 900, -900, 0]
+
+
+async def test_a_leader_with_a_wrong_clock_uses_the_time_of_the_others_if_none_can_take_over():
+    raft, channels = Mock(term=1, is_leader=True), Mock()
+    channels.ask = AsyncMock(side_effect=lambda *_, **__: [MasterInfo(clock_at_ms=9_000_000, disk="low")])
+    clocks = Clocks(Mock(now_ms=lambda: 1_000), raft, ["m2", "m3"], channels)
+
+    await clocks.compare()
+
+    assert (clocks.is_trusted(), round(clocks.now_ms(), -5), raft.transfer.called) == (True, 9_000_000, False)

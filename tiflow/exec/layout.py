@@ -12,13 +12,13 @@ Standard library only: worker processes import this.
 """
 
 import os
-import shutil
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TypeAlias
 
 from tiflow.exec import logs
+from tiflow.exec.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
 #: `task_user.file_access`, for all kinds but logs; not imported, because members would start more slowly
@@ -68,4 +68,4 @@ def remove_job(data_dir: str, job_uid: int, groups: Collection[str], as_task: Ac
         job = f"{data_dir}/{kind}/{job_uid}"
         for path in [f"{job}/{group}" for group in groups] or [job]:
             with nullcontext() if kind == "logs" else as_task():
-                shutil.rmtree(path, ignore_errors=True)
+                remove_tree(path)

@@ -12,11 +12,12 @@ Standard library only: worker processes import this.
 
 import contextlib
 import os
-import shutil
 import struct
 import sys
 import time
 from collections.abc import Collection
+
+from tiflow.exec.trees import remove_tree
 
 STREAMS = {"stdout": "out", "stderr": "err"}
 BYTES_MIN = 1 << 10
@@ -45,7 +46,7 @@ def newest_attempt(data_dir: str, job_uid: int, group: str, index: int) -> int:
     attempts = (
         name.split(".")[1] for name in _names(f"{data_dir}/logs/{job_uid}/{group}") if name.startswith(prefix)
     )
-    return max((int(attempt) for attempt in attempts if attempt.isdigit()), default=0)
+    return max((int(attempt) for attempt in attempts if _is_number(attempt)), default=0)
 
 
 class BoundedLog:
@@ -189,7 +190,7 @@ class LogReader:
         directory, name = os.path.split(self._path)
         first = [(0, self._path)] if os.path.exists(self._path) else []
         later = [other[len(name) + 1 :] for other in _names(directory) if other.startswith(f"{name}.")]
-        return sorted(first + [(int(base), f"{self._path}.{base}") for base in later if base.isdigit()])
+        return sorted(first + [(int(base), f"{self._path}.{base}") for base in later if _is_number(base)])
 
     def _stamps(self) -> list[tuple[int, int]]:
         try:
@@ -210,21 +211,27 @@ def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collectio
     total, removed = sum(size for _, size, _ in jobs), []
     for newest_s, size, uid in sorted(jobs):
         if uid not in running and (newest_s < older_than_s or total > bytes_max):
-            shutil.rmtree(f"{data_dir}/logs/{uid}", ignore_errors=True)
+            remove_tree(f"{data_dir}/logs/{uid}")
             total -= size
             removed.append(uid)
     return removed
 
 
 def job_uids(directory: str) -> list[int]:
-    """Return the uids of the jobs that have a subdirectory."""
-    return sorted(int(name) for name in _names(directory) if name.isdigit())
+    """Return the uids of the jobs that have a subdirectory. Tasks may have made others with any name."""
+    return sorted(int(name) for name in _names(directory) if _is_number(name))
+
+
+def _is_number(name: str) -> bool:
+    return name.isascii() and name.isdigit() and len(name) <= 15
 
 
 def _disk_usage(path: str) -> tuple[int, float]:
     """Return the size on disk in bytes, and the time of the last write."""
     size, newest_s = 0, 0.0
-    for directory, _, names in os.walk(path):
+    for directory, below, names in os.walk(path):
+        if directory != path:
+            below.clear()  # logs are in the directories of groups; a task may have made deeper ones
         for entry in (directory, *(f"{directory}/{name}" for name in names)):
             try:
                 stat = os.lstat(entry)
@@ -245,5 +252,5 @@ def _size(path: str) -> int:
 def _names(directory: str) -> list[str]:
     try:
         return os.listdir(directory)
-    except (FileNotFoundError, PermissionError):  # a task may have changed its mode
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # a task may have changed it
         return []

@@ -5,7 +5,6 @@ import contextlib
 import fcntl
 import os
 import resource
-import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -30,6 +29,7 @@ from tiflow.exec.attempt_limits import Bounds, threads_max
 from tiflow.exec.disk import DiskMonitor
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.location import location
+from tiflow.exec.trees import remove_tree
 from tiflow.ids import new_uid
 from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
@@ -70,7 +70,7 @@ def _run(config: ExecutorConfig) -> int:
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
         with task_user.file_access():
-            shutil.rmtree(f"{data_dir}/work", ignore_errors=True)
+            remove_tree(f"{data_dir}/work")
         kind = sandbox.NONE if config.sandbox.level == "off" else sandbox.best()
         # with the location: a copy of the data directory must not clear the cgroup of the original
         guardian = GuardianClient.start(

@@ -14,6 +14,7 @@ from tiflow.exec import layout, task_user
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
+DEPTH_MAX = 100  #: levels of directories; functions of the standard library recurse for each
 NAMED_MAX = 5  #: file names in a log line
 
 
@@ -82,8 +83,12 @@ def open_kept(path: str, name: str) -> BinaryIO:
 
 
 def _files(directory: str) -> Iterator[str]:
-    """Yield the paths of all files and links, relative to `directory`, in order."""
+    """Yield the paths of all files and links, relative to `directory`, in order. Directories below DEPTH_MAX count
+    as links, so they are not kept."""
     for parent, directories, names in os.walk(directory):
+        if parent.count("/", len(directory)) == DEPTH_MAX:
+            names += directories
+            directories.clear()
         directories.sort()
         links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
         for name in sorted(names + links):

@@ -21,6 +21,7 @@ from tiflow.exec import procs
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _CAPABILITY_VERSION = 0x20080522
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
+_DEPTH_MAX = 100  #: deeper files keep their owner
 _OF_TASKS = ("work", "results", "files")  #: see `layout`
 _OF_EXECUTOR = ("logs", "journal", "lock", "executor.json")
 
@@ -132,10 +133,10 @@ def _divide(data_dir: str, user: TaskUser) -> None:
             with contextlib.suppress(FileNotFoundError):
                 status = os.lstat(path)
                 if status.st_uid != owner[0] or (owner == own and status.st_mode & 0o077):
-                    _give(path, *owner)
+                    _give(path, *owner, _DEPTH_MAX)
 
 
-def _give(path: str, uid: int, gid: int) -> None:
+def _give(path: str, uid: int, gid: int, depth: int) -> None:
     """Make a tree private to a user. Links are skipped: an earlier task may have pointed them at any file."""
     status = os.lstat(path)
     is_directory = stat.S_ISDIR(status.st_mode)
@@ -143,6 +144,7 @@ def _give(path: str, uid: int, gid: int) -> None:
         return
     os.lchown(path, os.geteuid(), -1)  # only the owner can change the mode and list the directory
     os.chmod(path, 0o700 if is_directory else status.st_mode & 0o700)
-    for name in os.listdir(path) if is_directory else ():
-        _give(f"{path}/{name}", uid, gid)
+    for name in os.listdir(path) if is_directory and depth else ():
+        with contextlib.suppress(OSError):  # for example a path that is too long
+            _give(f"{path}/{name}", uid, gid, depth - 1)
     os.lchown(path, uid, gid)

@@ -3,13 +3,13 @@
 import contextlib
 import os
 import resource
-import shutil
 import time
 
 from msgspec.structs import asdict
 
 from tiflow.exec import procs, task_user
 from tiflow.exec.cgroups import Cgroups, limit_memory
+from tiflow.exec.trees import remove_tree
 from tiflow.spec.model import Limits
 
 _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
@@ -92,7 +92,7 @@ def remove(path: str) -> None:
     """Remove a file or a directory tree, as far as possible."""
     with contextlib.suppress(OSError):
         if os.path.isdir(path) and not os.path.islink(path):
-            shutil.rmtree(path, ignore_errors=True)
+            remove_tree(path)
         else:
             os.unlink(path)
 

@@ -23,6 +23,7 @@ from tiflow.rpc.channels import Channels
 
 INTERVAL_S = 2.0
 ANSWER_S = 1.0
+RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
 DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
 
 log = structlog.get_logger()
@@ -66,6 +67,7 @@ class Clocks:
         self._readings: dict[str, _Reading] = {}
         self._compared_term = -1  #: the term in which the last comparison began
         self._differing: set[str] = set()
+        self._resign_at_s = 0.0  #: monotonic time of the next attempt, after no master has taken over
         self._due = asyncio.Event()
         raft.on_role(lambda role, term: self._due.set() if role == "leader" else None)
 
@@ -74,9 +76,10 @@ class Clocks:
         return own_ms + self._correction_ms(own_ms)
 
     def is_trusted(self) -> bool:
-        """Whether this master's clock was compared in this term, and the majority does not contradict it."""
+        """Whether this master's clock was compared in this term, and the majority does not contradict it. If no
+        other master can lead, the majority's time is trusted instead."""
         compared = not self._others or self._compared_term == self._raft.term
-        return compared and not self._correction_ms(self.own.now_ms())
+        return compared and (time.monotonic() < self._resign_at_s or not self._correction_ms(self.own.now_ms()))
 
     def offsets_ms(self, own_ms: int | None = None) -> dict[str, int]:
         """Return by how much the clocks of the other masters are ahead of this one, by address."""
@@ -90,24 +93,28 @@ class Clocks:
         """Compare the clocks until canceled."""
         while True:
             self._due.clear()
-            term = self._raft.term
-            answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
-            self._compared_term = term
-            self._log_changes()
-            if self._raft.is_leader:
-                await self._resign_if_wrong(answered)
+            await self.compare()
             with suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_S):
                     await self._due.wait()
 
+    async def compare(self) -> None:
+        """Read all clocks, and give up the leadership if this one is wrong."""
+        term = self._raft.term
+        answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
+        self._compared_term = term
+        self._log_changes()
+        if self._raft.is_leader:
+            await self._resign_if_wrong(answered)
+
     async def _read(self, address: str) -> str | None:
-        """Read the clock of a master. Return its address if that succeeds."""
+        """Read the clock of a master. Return its address if it has answered and could lead."""
         asked_s = time.monotonic()
         with suppress(grpc.RpcError, TiflowError):
             (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
             if status.clock_at_ms:  # older releases do not send it
                 self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
-                return address
+                return address if status.disk == "ok" and not status.learner else None
         return None
 
     def _log_changes(self) -> None:
@@ -121,13 +128,12 @@ class Clocks:
 
     async def _resign_if_wrong(self, answered: list[str]) -> None:
         offsets, wrong_by_ms = self.offsets_ms(), self._correction_ms(self.own.now_ms())
-        if not wrong_by_ms:
+        if not wrong_by_ms or time.monotonic() < self._resign_at_s:
             return
         right = [address for address in answered if abs(offsets[address] - wrong_by_ms) <= OFFSET_MS_MAX]
-        if not right:  # the master with the middle clock is down: it must not keep the others from firing schedules
-            self._readings = {address: self._readings[address] for address in answered}
         for address in right:
             with suppress(TiflowError):
                 await self._raft.transfer(address)
                 log.warning("leadership_given_up", reason="the clocks of the other masters differ from this one")
                 return
+        self._resign_at_s = time.monotonic() + RESIGN_PAUSE_S

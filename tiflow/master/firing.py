@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import Rejected, TiflowError, Unavailable
 from tiflow.master.items import ItemReader
-from tiflow.master.proposer import Proposer
+from tiflow.master.proposer import Proposer, is_expensive
 from tiflow.master.schedules import due_fires, next_fire_in_ms, rewind
 from tiflow.sched.commands import FireSchedule
 from tiflow.sched.machine import Machine
@@ -50,7 +50,7 @@ class Firing:
         return UNTRUSTED_WAIT_MS if wait_ms == 0 and not self._trusts_clock() else wait_ms
 
     async def fire_due(self) -> None:
-        """Fire due schedules in one log entry, except those whose items must be read first."""
+        """Fire due schedules in one log entry, except those whose items must be read, or checked in a thread."""
         if not self._machine.state.schedules or not self._trusts_clock():
             return
         lead_ms = self._proposer.wall_ms() - self._proposer.now_ms()
@@ -60,7 +60,7 @@ class Firing:
         state, ready = self._machine.state, []
         for command in due_fires(state, self._proposer.wall_ms(), self._reading):
             spec = state.schedules[command.name].spec
-            if command.job_id and any(group.items_from for group in spec.groups):
+            if command.job_id and (any(group.items_from for group in spec.groups) or is_expensive(spec)):
                 self._reading.add(command.name)
                 self._spawn(self._read_and_fire(command, spec))
             else:

@@ -82,7 +82,7 @@ class Proposer:
         other commands keep their order."""
         state = self._machine.state
         spec = spec_to_check(state, command)
-        if spec is not None and _is_expensive(spec):
+        if spec is not None and is_expensive(spec):
             return await offload(lambda: admit(state, command))  # it only looks up single, frozen records
         return admit(state, command)
 
@@ -192,7 +192,8 @@ def _fail(batch: list[_Pending], error: TiflowError) -> None:
             future.set_exception(type(error)(*error.args) if not isinstance(error, NotLeader) else error)
 
 
-def _is_expensive(spec: JobSpec | GroupSpec) -> bool:
+def is_expensive(spec: JobSpec | GroupSpec) -> bool:
+    """Whether the spec is checked in the thread, where it may have to wait for those of clients."""
     groups = spec.groups if isinstance(spec, JobSpec) else (spec,)
     return len(msgpack.encode(spec)) > INLINE_BYTES_MAX or any(
         selector.op == "regex" for group in groups for selector in group.selectors

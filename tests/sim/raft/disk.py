@@ -215,7 +215,7 @@ class SimPath(PurePosixPath):
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "no such file", str(self)) from None
 
-    def mkdir(self, **_: Any) -> None: ...
+    def mkdir(self, *_: Any, **__: Any) -> None: ...
 
     def exists(self) -> bool:
         return self.name in self.disk.names
