@@ -1,5 +1,7 @@
 """A custom job type. It counts the primes below a number, and resumes after crashes where it stopped."""
 
+import time
+
 from tiflow.framework import Done, Partitioned, ranges
 
 
@@ -14,6 +16,7 @@ class Primes(Partitioned):
         number, found = cursor or (start, 0)
         until = min(number + 1_000, stop)
         found += sum(map(is_prime, range(number, until)))
+        time.sleep(0.2)  # slow enough to watch
         return Done(found) if until == stop else (until, found)
 
     def result(self, results):

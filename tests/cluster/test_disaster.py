@@ -124,6 +124,8 @@ def test_a_lost_data_directory_is_not_replaced_silently(
     eventually(lambda: "_delayed" in logs(cluster))
     if choice == "refuse":
         assert metadata(client).state != "available", "the master answers without its database"
+    else:
+        assert "first restores jobs" in cluster.cli("raft", "status").stderr
     away.rename(database)
 
     if choice == "refuse":

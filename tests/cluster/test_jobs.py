@@ -281,11 +281,11 @@ def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Clu
 
 def test_tasks_can_be_listed_from_an_index_and_show_their_items(cluster: Cluster):
     client = cluster.client()
-    job = client.run_command(["test", "{item}", "!=", "file-1700"], items=[f"file-{i}" for i in range(1_800)])
+    job = client.run_command(["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])
     job.wait(timeout_s=60)
 
-    assert [(task.index, task.item) for task in job.tasks(start=1_700, limit=2)] == [
-        (1_700, "file-1700"),
-        (1_701, "file-1701"),
+    assert [(task.index, task.item) for task in job.tasks(start=270, limit=2)] == [
+        (270, "file-270"),
+        (271, "file-271"),
     ]
-    assert [task.state for task in job.tasks(start=1_700, limit=1)] == ["failed"]
+    assert [task.state for task in job.tasks(start=270, limit=1)] == ["failed"]

@@ -84,7 +84,8 @@ def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
 
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     client, data = cluster.client(), cluster.data_dir("e1")
-    script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; head -c 2000000 /dev/zero"
+    script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"
+    client.run_command(["chmod", "500", ".."], outputs=[]).wait(timeout_s=60)
     job = client.run_command(["sh", "-ec", script], result="stdout", outputs=["a"], retries_max=0)
 
     assert [len(result.value) for result in job.results()] == [2_000_000]

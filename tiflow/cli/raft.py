@@ -133,6 +133,8 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
         )
     if not leaders:
         return "no leader: an election is in progress; retry in a second"
+    if leaders[0].restoring:
+        return f"the leader {leaders[0].name} first restores jobs from the metadata database; check that it is up"
     if leaders[0].disk in ("low", "full"):
         return f"the disk of the leader {leaders[0].name} is {_short(leaders[0])}; free space: it accepts no new work"
     differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]

@@ -13,6 +13,7 @@ from msgspec import msgpack
 from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.actions import Run
 from tiflow.exec.results import Keeper, ResultTooLarge
+from tiflow.exec.trees import make_work_dir
 from tiflow.exec.worker_resources import remove
 from tiflow.spec.items import item_text
 from tiflow.spec.model import Command, Result
@@ -90,7 +91,7 @@ class CommandSlot:
         assignment = run.assignment
         with task_user.file_access():
             with contextlib.suppress(OSError):  # the command then fails to start, with an error message
-                os.makedirs(self.work_dir, exist_ok=True)
+                make_work_dir(self.work_dir)
             self.has_room = os.path.isdir(self.work_dir)
         log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
         for stream in logs.STREAMS:

@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout, task_user
+from tiflow.exec.trees import make_writable
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
@@ -43,6 +44,7 @@ def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
             files, size = files + 1, size + status.st_size
             target = f"{kept}/{_text(name)}"
             os.makedirs(os.path.dirname(target), exist_ok=True)
+            make_writable(os.path.dirname(path))
             shutil.move(path, target)
     lines = []
     if patterns and not files:

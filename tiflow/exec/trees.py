@@ -1,4 +1,4 @@
-"""Removes directory trees that tasks have made. Standard library only: worker processes import this."""
+"""Directories that tasks have made or changed. Standard library only: worker processes import this."""
 
 import os
 import shutil
@@ -6,18 +6,32 @@ from contextlib import suppress
 
 
 def remove_tree(path: str) -> None:
-    """Remove a directory tree of any depth, as far as possible. Symbolic links are not followed."""
+    """Remove a directory tree of any depth and with any modes, as far as possible. Symbolic links are not followed."""
     with suppress(RecursionError):
         shutil.rmtree(path, ignore_errors=True)
-    # deeper than the stack, or than the limit of open files
+    # read-only, or deeper than the stack or the limit of open files
     if os.path.isdir(path) and not os.path.islink(path):
         with suppress(OSError, RecursionError):
             _flatten(path)
             shutil.rmtree(path, ignore_errors=True)
 
 
+def make_writable(directory: str) -> None:
+    """Give the owner of a directory all permissions again, if possible."""
+    with suppress(OSError):
+        if (mode := os.lstat(directory).st_mode) & 0o700 != 0o700:  # a link has all permissions
+            os.chmod(directory, mode | 0o700)
+
+
+def make_work_dir(path: str) -> None:
+    """Create the working directory of a task, even if another task has changed the mode of its parent."""
+    make_writable(os.path.dirname(path))
+    os.makedirs(path, exist_ok=True)
+
+
 def _flatten(top: str) -> None:
     """Move all directories of a tree to its top."""
+    make_writable(top)
     pending = _subdirectories(top)
     while pending:
         for directory in _subdirectories(pending.pop()):
@@ -26,5 +40,9 @@ def _flatten(top: str) -> None:
 
 
 def _subdirectories(path: str) -> list[str]:
+    """Return the directories in a directory, and make them writable, which moving them requires."""
     with os.scandir(path) as entries:
-        return [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
+        found = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
+    for directory in found:
+        make_writable(directory)
+    return found

@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from tiflow.exec import procs, task_user
 from tiflow.exec.cgroups import Cgroups, limit_memory
-from tiflow.exec.trees import remove_tree
+from tiflow.exec.trees import make_work_dir, remove_tree
 from tiflow.spec.model import Limits
 
 _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
@@ -81,7 +81,7 @@ class WorkDirectory:
         return empty
 
     def _open(self) -> None:
-        os.makedirs(self.path, exist_ok=True)
+        make_work_dir(self.path)
         self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._inode = os.fstat(self._fd).st_ino
         os.fchdir(self._fd)

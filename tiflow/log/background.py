@@ -34,6 +34,10 @@ def in_background(level: str, file: str, file_bytes_max: int, file_backups: int)
     try:
         with redirect_stderr(cast(TextIO, _Escaped(_stream))):
             yield
+    except Exception as error:
+        if file:  # the caller prints it only to stderr
+            _Escaped(_stream).write(f"error: {error}\n")
+        raise
     finally:
         finish()
         stderr.discard_if_blocked()  # an error message may follow

@@ -219,6 +219,7 @@ class ClusterService:
             http_address=self._http_address,
             differs="" if difference is None else str(difference),
             marks=tuple((mark.revision, mark.digest) for mark in self._jobs.state.marks),
+            restoring=self._jobs.restoring,
             clock_at_ms=self._clocks.own.now_ms(),
             master_clocks_ms=self._clocks.offsets_ms(),
             executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),

@@ -555,7 +555,10 @@ class Leader:
 
 
 def _wrong_cluster(own: str, other: str) -> str:
-    return f"this is cluster {own}, but the executor belongs to {other}; join must list masters of one cluster only"
+    return (
+        f"this is cluster {own}, but the executor belongs to {other}; join must list masters of one cluster only; if "
+        "the masters have lost their data, restore them and restart the executor"
+    )
 
 
 def _redirect(raft: RaftNode) -> pb.LeaderMessage:

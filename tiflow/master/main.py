@@ -181,12 +181,15 @@ class _Master:
     async def _lead_term(self, term: int) -> None:
         while self.raft.is_leader and self.raft.term == term:
             self.proposer.begin_term()
+            self.service.restoring = True
             try:
                 await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("leadership_ended", term=term, reason=str(error))
                 await asyncio.sleep(LEAD_RETRY_S)
                 continue
+            finally:
+                self.service.restoring = False
             self.archive = archive = self._open_archive(term)
             leader = Leader(
                 term,
@@ -305,7 +308,7 @@ class _Master:
 
     def _metadata_state(self) -> dict[str, Any]:
         if self.archive is None:
-            return {"state": "not leading"}
+            return {"state": "restoring" if self.service.restoring else "not leading"}
         return self.archive.status()
 
 

@@ -23,6 +23,7 @@ class StateReader:
         self._machine = machine
         self._leader: Leader | None = None
         self.archive: Archive | None = None
+        self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
         self._changed = asyncio.Event()
         raft.on_applied(self._on_applied)
 

@@ -361,6 +361,7 @@ class MasterInfo(Struct, frozen=True):
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
     differs: str = ""  #: how the state differs from that of the other masters; "" if it does not
     marks: tuple[tuple[int, int], ...] = ()  #: (revision, digest of the state), oldest first, for comparing masters
+    restoring: bool = False  #: whether it leads, but first looks for jobs of a lost cluster in the metadata database
     clock_at_ms: Millis = 0  #: its wall clock when it answered
     master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
     executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most

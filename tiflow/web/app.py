@@ -158,6 +158,8 @@ def build(
     async def readyz(_: Request) -> Response:
         status = node()
         ready, reason = readiness(status)
+        if metadata().get("state") == "restoring":
+            ready, reason = False, "restoring jobs from the metadata database"
         body = {
             "ready": ready,
             "reason": reason,

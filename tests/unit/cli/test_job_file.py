@@ -304,7 +304,7 @@ def test_the_examples_are_good(name: str):
         ("argv = ['a']\nselectors = ['n~(']", "selectors: the regex '(' does not compile (RE2): missing )"),
         (
             "argv = ['a']\nselectors = ['n~(.*){1,999}x']",
-            "must compile to at most 300 instructions, got 9993; use fewer",
+            "must compile to at most 300 instructions, got more; use fewer",
         ),
         ("argv = ['a']\nselectors = ['n~']", "selectors: the regex must have 1 to 256 characters, got 0"),
         (f"argv = ['a']\nselectors = ['n~{'x' * 257}']", "the regex must have 1 to 256 characters, got 257"),
