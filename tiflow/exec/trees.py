@@ -6,7 +6,7 @@ from contextlib import suppress
 
 
 def remove_tree(path: str) -> None:
-    """Remove a directory tree of any depth and with any modes, as far as possible. Symbolic links are not followed."""
+    """Remove a directory tree of any depth and mode, as far as possible. Symbolic links are not followed."""
     with suppress(RecursionError):
         shutil.rmtree(path, ignore_errors=True)
     # read-only, or deeper than the stack or the limit of open files
@@ -31,6 +31,7 @@ def make_work_dir(path: str) -> None:
 
 def _flatten(top: str) -> None:
     """Move all directories of a tree to its top."""
+    make_writable(os.path.dirname(top))
     make_writable(top)
     pending = _subdirectories(top)
     while pending:
