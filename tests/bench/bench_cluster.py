@@ -138,7 +138,8 @@ def leader_killed(trials: int) -> Table:
             table.add_row(str(trial + 1), f"{elected_s:.2f}", f"{dispatched_s:.2f}", str(restarts))
             cluster.restart(leader)
             eventually(lambda: len(cluster.status()) == 3)
-            cluster.wait_leader()
+            # a master that has not met the leader since its start waits up to 1 s for it before it votes
+            eventually(lambda: all(one.leader for one in cluster.status().values()))
             cluster.wait_executors(2)
     table.add_row("median", "", f"[bold]{statistics.median(dispatches):.2f}", f"max {max(dispatches):.2f} s")
     return table
