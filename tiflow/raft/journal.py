@@ -311,7 +311,7 @@ def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
     temporary = path.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)  # an existing file would keep its mode
     # only for the owner: a backup contains the environment variables of all jobs
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(content)
         file.flush()
         if fsync:

@@ -259,7 +259,7 @@ class SimOs:
     """The functions of `os` that tiflow.raft uses for files."""
 
     O_RDONLY, O_WRONLY, O_RDWR, O_APPEND = os.O_RDONLY, os.O_WRONLY, os.O_RDWR, os.O_APPEND
-    O_CREAT, O_CLOEXEC, O_DIRECTORY = os.O_CREAT, os.O_CLOEXEC, os.O_DIRECTORY
+    O_CREAT, O_CLOEXEC, O_DIRECTORY, O_EXCL = os.O_CREAT, os.O_CLOEXEC, os.O_DIRECTORY, os.O_EXCL
 
     _opened: ClassVar[dict[int, _Opened]] = {}
     _numbers: ClassVar[Iterator[int]] = itertools.count(1 << 20)
@@ -285,6 +285,11 @@ class SimOs:
         if flags & os.O_CREAT and not path.exists():
             path.disk.change(path.name, Inode())
         return self.number_of(path.disk, path._inode())
+
+    def fdopen(self, fd: int, mode: str) -> SimFile:
+        disk, inode = self._opened.pop(fd)
+        assert inode is not None
+        return SimFile(disk, inode)
 
     def close(self, fd: int) -> None:
         del self._opened[fd]
