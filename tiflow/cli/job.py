@@ -353,7 +353,7 @@ def resume(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     with connect(master_addrs) as client:
         info = client.resume(job_id)
     if info.state in ("Failed", "Canceled"):
-        remedy = "restart" if _is_long_running(info) else "retry"
+        remedy = "restart" if info.long_running else "retry"
         raise FailedPrecondition(
             f"job {info.id} is {info.state}, not paused; `tiflow job {remedy} {info.id}` continues it"
         )
@@ -764,12 +764,8 @@ def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
     return [f"{one.name} is retried (attempt {one.attempt}): {one.error.strip()}" for one in failed] + [*info.waiting]
 
 
-def _is_long_running(info: "JobInfo") -> bool:
-    return info.type not in ("python", "command", "pool", "")
-
-
 def _verdict(info: "JobInfo") -> str:
-    if _is_long_running(info):  # its workers come and go, so their number says nothing
+    if info.long_running:  # its workers come and go, so their number says nothing
         return f"job {info.id} is {info.state} after {_took(info)}"
     if not info.total:
         return f"job {info.id} is {info.state}: it had no tasks"

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
 from tiflow.spec.failures import describe
-from tiflow.spec.model import decode_results
+from tiflow.spec.model import MASTER_GROUP, decode_results
 from tiflow.spec.views import Ended, JobUpdate
 
 FETCH_THREADS = 8
@@ -67,6 +67,7 @@ class Collector:
         self._decode = decode
         self._page: tuple[str, dict[int, str]] = ("", {})
         self._not_run: dict[str, int] = {}  #: group → number of canceled or skipped tasks
+        self._stopped: set[str] = set()  #: workers of a long-running job that were stopped or removed: no failures
         self._stop = threading.Event()
         self._pool = ThreadPoolExecutor(FETCH_THREADS, thread_name_prefix="tiflow-fetch")
         self._updates: Iterator[JobUpdate] | None = None
@@ -90,7 +91,9 @@ class Collector:
             for group in list(self._done)[yielded:]:  # an open job may get more groups
                 yielded += 1
                 for index in range(len(self._done[group])):
-                    yield self._wait_for((group, index))
+                    result = self._wait_for((group, index))
+                    if group not in self._stopped:
+                        yield result
 
     def arrivals(self) -> Iterator[Result]:
         """Yield the results in the order of their arrival."""
@@ -114,7 +117,7 @@ class Collector:
                 break
         for group, done in self._done.items():
             for index in range(len(done)):
-                if not done[index]:
+                if not done[index] and group not in self._stopped:
                     yield self._finish((group, index), self._result_without_row((group, index)))
 
     def _wait_for(self, key: Key) -> Result:
@@ -224,6 +227,9 @@ class Collector:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
+        if update.job.long_running:
+            current = {group.name for group in update.job.groups if not group.canceled}
+            self._stopped = self._done.keys() - current - {MASTER_GROUP}
         for row in update.rows:
             if row.row >= self._next_row:
                 self._add_row(row)

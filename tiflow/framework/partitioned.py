@@ -186,7 +186,8 @@ class Partitioned(JobMaster):
             )
             if 0 < starved < len(workers):
                 return -starved
-            if started := sum(one.state == "running" for one in self._named("spare")):
+            started = sum(one.state == "running" for one in self._named("spare"))
+            if started and not any(one.ended for one in workers):  # the slot of a worker that is done is not new
                 return started
 
     def _named(self, prefix: str) -> list[WorkerView]:

@@ -83,6 +83,11 @@ class JobInfo(Struct, frozen=True):
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
 
     @property
+    def long_running(self) -> bool:
+        """Whether the job has a job master."""
+        return self.type not in ("python", "command", "pool", "")
+
+    @property
     def has_members(self) -> bool:
         """Whether this is a long-running job, with a job master and workers."""
         return self.type not in ("command", "python", "pool")
