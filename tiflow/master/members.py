@@ -151,7 +151,7 @@ class MemberTracker:
                     status_age_s=round(time.monotonic() - reported.status_at_s, 1) if reported.status else None,
                 )
             )
-        return found
+        return sorted(found, key=_display_order)
 
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running attempts."""
@@ -232,6 +232,11 @@ class MemberTracker:
                 result=member.result if is_value(member.result) else b"",
                 digest=member.digest,
             )
+
+
+def _display_order(member: MemberInfo) -> tuple[bool, str, int, str]:
+    """The job master, then worker-2 before worker-10. Workers start concurrently, so their positions are random."""
+    return member.name != MASTER_GROUP, member.name.rstrip("0123456789"), len(member.name), member.name
 
 
 def _last_end(member: WorkerTask, reported: _Reported) -> str:
