@@ -107,6 +107,10 @@ deploy_test: dev-setup  ## Test the image and the docker-compose clusters on a r
 bench: engine  ## Measure a cluster of real processes: tasks per second, latency, failover
 	$(PY) -m tests.bench.bench_cluster
 
+.PHONY: bench-peers
+bench-peers: engine  ## Compare with Gearman, Ray, Dask, Celery and Dramatiq; installs them in .tools (BENCH_ARGS)
+	$(PY) -m tests.bench.peers $(BENCH_ARGS)
+
 .PHONY: bench-exec
 bench-exec: engine  ## Measure recovery from faults of executors, and memory over 100,000 tasks (root, iproute2)
 	$(PY) -m tests.bench.bench_exec
