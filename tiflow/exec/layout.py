@@ -34,10 +34,18 @@ def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int
 
 
 def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
-    """Return group, index, attempt and directory of the attempts of a job that have output files."""
-    paths = Path(data_dir, "files", str(job_uid)).glob("*/*")
-    tasks = [(path, path.name.partition(".")) for path in paths]
-    return sorted((path.parent.name, int(index), int(attempt), str(path)) for path, (index, _, attempt) in tasks)
+    """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks may have made
+    other directories with any name."""
+    found = []
+    for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
+        index, _, attempt = path.name.partition(".")
+        if path.parent.name.isascii() and _is_uint32(index) and _is_uint32(attempt):
+            found.append((path.parent.name, int(index), int(attempt), str(path)))
+    return sorted(found)
+
+
+def _is_uint32(name: str) -> bool:
+    return name.isascii() and name.isdigit() and int(name) < 2**32
 
 
 def job_uids(data_dir: str, as_task: Access) -> list[int]:
