@@ -88,3 +88,21 @@ def test_placement_policies_apply_to_all_workers_of_a_kind():
 
     start(cluster, "apart", 5, max_per_executor=1)
     assert (counts(cluster), rebalance(cluster)) == ([5, 3, 3], 0)
+
+
+def test_a_worker_does_not_move_to_an_emptier_executor_that_is_older_than_its_placement():
+    cluster = Cluster()
+    cluster.register("e0", slots=20)
+    start(cluster, "j", 4)
+    emptier = cluster.register("e1", slots=20)
+    newer = cluster.register("e2", slots=20)
+    state = cluster.state
+    (job,) = state.jobs.values()
+    targets = dict.fromkeys(state.executors, 20) | {newer.uid: 0}
+
+    def moves(emptier_since_ms: int) -> bool:
+        arrivals = {emptier.uid: emptier_since_ms, newer.uid: cluster.now_ms}
+        return worker_to_move(state, job, targets, arrivals, members_per_executor(state)) is not None
+
+    assert moves(cluster.now_ms)
+    assert not moves(min(row.placed_at_ms for row in state.placements_of(job.uid)) - 1)
