@@ -1,0 +1,195 @@
+"""Commands that fetch what tasks have produced: results, logs and files."""
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common import (
+    byte_printer,
+    client_options,
+    connect,
+    echo,
+    json_line,
+    print_json,
+    print_table,
+    size,
+)
+from tiflow.cli.tasks import Task, TaskType
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.values import parse_duration_ms
+
+if TYPE_CHECKING:
+    from tiflow.client.results import Result
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option("--output", default="-", metavar="FILE", help="File to write to. Default: - (stdout).")
+@click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
+@client_options
+def results(job_id: str, output: str, unordered: bool, master_addrs: str | None, as_json: bool) -> int:
+    """Print the results of a job.
+
+    Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
+    tasks succeeded, otherwise 1. Python values without a JSON equivalent are converted: tuples to arrays, dataclasses
+    to objects, dates to strings, and others to their repr.
+
+    \b
+    Examples:
+      tiflow job results nightly | jq .value
+      tiflow job results nightly --output results.jsonl
+    """
+    del as_json  # the output is always JSON
+    with connect(master_addrs) as client, open_results(output) as file:
+        assert file is not None, "output has a default"
+        found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False)
+        ok = write_results(file, found)
+    return 0 if ok else 1
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option(
+    "--task", type=TaskType(), default="0", help="Task, or member of a long-running job. Default: the first one."
+)
+@click.option("--group", default="", help="Group of the task. Default: the first one.")
+@click.option(
+    "--attempt", default=0, type=click.IntRange(0), metavar="N", help="Attempt number. Default: the newest."
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing until the attempt has ended.")
+@click.option("--since", metavar="DURATION", help="Only output of this last period, for example 10m.")
+@click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
+@click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")
+@client_options
+def logs(
+    job_id: str,
+    task: Task,
+    group: str,
+    attempt: int,
+    follow: bool,
+    since: str | None,
+    only_stdout: bool,
+    only_stderr: bool,
+    master_addrs: str | None,
+    as_json: bool,
+) -> None:
+    """Print the output of a task.
+
+    Its stdout goes to stdout, its stderr to stderr. Control characters are escaped on a terminal, but not in a pipe
+    or a file.
+
+    \b
+    Examples:
+      tiflow job logs nightly --task 3
+      tiflow job logs nightly --task convert/3 -f --stderr
+      tiflow job logs nightly --task 3 --attempt 1 --since 10m
+      tiflow job logs replicate --task worker-0
+    """
+    since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
+    stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
+    chosen = task.of(group)
+    with connect(master_addrs) as client:
+        chunks = client.logs(
+            job_id, chosen.index, group=chosen.group, attempt=attempt, follow=follow, stream=stream, since_s=since_s
+        )
+        print_out, print_err = byte_printer(sys.stdout), byte_printer(sys.stderr)
+        for chunk in chunks:
+            if as_json:
+                text = chunk.data.decode(errors="replace")
+                print_json({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
+                continue
+            (print_err if chunk.stream == "stderr" else print_out)(chunk.data)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option("--task", type=TaskType(), help="Only files of this task.")
+@click.option("--group", default="", help="Only files of this group.")
+@click.option(
+    "--to", "directory", metavar="DIR", help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks."
+)
+@client_options
+def files(
+    job_id: str, task: Task | None, group: str, directory: str | None, master_addrs: str | None, as_json: bool
+) -> int:
+    """List the output files of a job, or copy them here.
+
+    A job keeps the files that match its `outputs`, for example outputs = ["*.csv"], until it is deleted. The exit
+    code is 1 if an executor with such files does not respond.
+
+    \b
+    Examples:
+      tiflow job files nightly
+      tiflow job files nightly --task 3 --to reports
+    """
+    from tiflow.cli.progress import copying
+
+    index = None
+    if task is not None:
+        task = task.of(group)
+        group, index = task.group, task.index
+    with connect(master_addrs) as client:
+        found = client.files(job_id)
+        chosen = tuple(one for one in found if group in ("", one.group) and index in (None, one.index))
+        if directory is not None:
+            alone = client.get(job_id).total == 1
+            with copying(sum(one.size_bytes for one in chosen)) as advance:
+                for one in chosen:
+                    _save(one.path_below(Path(directory), alone=alone), client.read_file(one), advance)
+    for line in found.missing:
+        echo(line, err=True)
+    if as_json:
+        print_json(chosen)
+    elif directory is not None:
+        echo(f"copied {len(chosen)} files ({size(sum(one.size_bytes for one in chosen))}) to {directory}")
+    else:
+        rows = [(one.group, one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
+        print_table(("GROUP", "TASK", "FILE", "SIZE", "EXECUTOR"), rows)
+    return 1 if found.missing else 0
+
+
+@contextmanager
+def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
+    """Open the file for results before the job is submitted, so that a wrong name is found first."""
+    if output is None:
+        yield None
+    elif output == "-":
+        yield sys.stdout.buffer
+    else:
+        try:
+            file = open(output, "wb")  # noqa: SIM115  closed below
+        except OSError as error:
+            raise InvalidArgument(
+                f"--output = {output}: cannot be written ({error.strerror}); use another file, or - for stdout"
+            ) from None
+        with file:
+            yield file
+
+
+def write_results(file: IO[bytes], results: "Iterable[Result]") -> bool:
+    """Write results as JSON lines. Return whether all tasks succeeded."""
+    ok = True
+    for result in results:
+        file.write(json_line(result))
+        if file is sys.stdout.buffer:
+            file.flush()  # a program that reads from a pipe gets each result immediately
+        ok = ok and result.ok
+    return ok
+
+
+def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:
+    """Write a file completely, or not at all."""
+    draft = path.with_name(f".{path.name}.part")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with open(draft, "wb") as file:
+            for part in parts:
+                file.write(part)
+                advance(len(part))
+        draft.replace(path)
+    except OSError as error:
+        raise FailedPrecondition(f"{path}: cannot be written: {error.strerror}") from None

@@ -1,0 +1,291 @@
+"""Commands that show the state and the history of jobs."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common import (
+    ago,
+    client_options,
+    connect,
+    echo,
+    local_time,
+    print_fields,
+    print_json,
+    print_table,
+    size,
+    span,
+)
+from tiflow.cli.job.text import cell, cell_text, took, verdict
+from tiflow.cli.tasks import Task, TaskType
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import JobInfo
+
+SHOWN_MEMBERS = 100
+
+
+@click.command(name="list")
+@click.option("--state", default="", help="Only jobs in this state, for example Running or Failed.")
+@click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of jobs. Default: 100.")
+@click.option("--before", default=0, metavar="UID", help="Only jobs older than this uid, for the next page.")
+@client_options
+def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json: bool) -> None:
+    """List jobs, newest first, including archived ones.
+
+    \b
+    Example: tiflow job list --state Running
+    """
+    with connect(master_addrs) as client:
+        jobs = client.list(limit=limit, state=state, before_uid=before)
+    if jobs.warning:
+        echo(jobs.warning, err=True)
+    if as_json:
+        print_json(tuple(jobs))
+        return
+    print_table(
+        ("ID", "STATE", "TYPE", "TASKS", "OK", "FAILED", "RUNNING", "SUBMITTED", "TOOK"),
+        [
+            (
+                one.id,
+                one.state,
+                one.type,
+                one.total,
+                one.succeeded,
+                one.failed,
+                one.running,
+                ago(one.submitted_at_ms or None),
+                took(one),
+            )
+            for one in jobs
+        ],
+    )
+    if jobs.next:
+        echo(f"for older jobs: --before {jobs.next}", err=True)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@client_options
+def get(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+    """Show the state of a job.
+
+    \b
+    Example: tiflow job get nightly
+    """
+    with connect(master_addrs) as client:
+        info = client.get(job_id)
+    if as_json:
+        print_json(info)
+    else:
+        _show_job(info)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option("--group", default="", help="Only tasks of this group.")
+@click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
+@click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of tasks. Default: 100.")
+@client_options
+def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | None, as_json: bool) -> None:
+    """List the tasks of a job.
+
+    Short Python tasks are measured in batches and show an equal share. For commands that succeeded, `tiflow job get`
+    shows the totals per group.
+
+    \b
+    Example: tiflow job tasks nightly --start 500 --limit 20
+    """
+    with connect(master_addrs) as client:
+        rows = client.tasks(job_id, group=group, start=start, limit=limit)
+    if as_json:
+        print_json(rows)
+        return
+    print_table(
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "CPU", "MEMORY", "REASON"),
+        [
+            (
+                one.group,
+                one.index,
+                cell(one.item) or "-",
+                one.state,
+                one.attempt or "-",
+                one.executor or "-",
+                "-" if one.cpu_s is None else span(one.cpu_s),
+                "-" if one.memory_bytes is None else size(one.memory_bytes),
+                one.reason or "-",
+            )
+            for one in rows
+        ],
+    )
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@client_options
+def explain(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+    """Explain why tasks of a job are waiting.
+
+    For each group the table shows how many executors each condition excludes.
+
+    \b
+    EXCLUDED   executors that do not meet the condition
+    REMAINING  executors that meet this condition and all above it
+
+    \b
+    Example: tiflow job explain nightly
+    """
+    with connect(master_addrs) as client:
+        reasons = client.explain(job_id)
+    if as_json:
+        print_json(reasons)
+        return
+    if not reasons:
+        echo(f"job {job_id} has no waiting tasks")
+    for reason in reasons:
+        echo(reason.summary)
+        if not reason.executors:
+            continue
+        print_table(
+            ("CONDITION", "REQUIRED", "EXCLUDED", "REMAINING"),
+            [
+                ("alive", "", "-", reason.executors),
+                *((one.name, one.wants, one.removes, one.leaves) for one in reason.filters),
+            ],
+        )
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@client_options
+def events(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+    """Show the history of a job.
+
+    \b
+    Example: tiflow job events nightly
+    """
+    with connect(master_addrs) as client:
+        found = tuple(client.events(job_id))
+    if as_json:
+        print_json(found)
+        return
+    rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", one.message) for one in found]
+    print_table(("TIME", "REVISION", "EVENT", "BY", "MESSAGE"), rows)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option("--task", type=TaskType(), help="Only this task. INDEX means main/INDEX.")
+@client_options
+def story(job_id: str, task: Task | None, master_addrs: str | None, as_json: bool) -> None:
+    """Show every attempt of the tasks of a job.
+
+    The table shows when and where each attempt was placed, started and ended, and why it ended.
+    Adjacent tasks with the same step within a second share a line. Only the newest steps of a large job are kept.
+
+    \b
+    Example: tiflow job story nightly --task main/3
+    """
+    with connect(master_addrs) as client:
+        if task is None:
+            found = client.story(job_id)
+        else:
+            found = client.story(job_id, group=task.group or "main", index=task.index)
+    if as_json:
+        print_json(found)
+        return
+    rows = [
+        (
+            local_time(one.at_ms),
+            one.revision,
+            f"{one.group}/{one.start}" + (f"-{one.stop - 1}" if one.stop - one.start > 1 else ""),
+            one.attempt,
+            one.kind + (", retried" if one.again else ""),
+            one.executor or "-",
+            one.reason or "-",
+        )
+        for one in found.steps
+    ]
+    print_table(("TIME", "REVISION", "TASK", "ATTEMPT", "STEP", "EXECUTOR", "REASON"), rows)
+    if found.omitted:
+        echo(f"{found.omitted} older steps were dropped", err=True)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
+)
+@client_options
+def wait(job_id: str, timeout_s: float | None, master_addrs: str | None, as_json: bool) -> int:
+    """Wait until a job has ended. The exit code is 0 if all tasks succeeded, 8 after a timeout, otherwise 1.
+
+    \b
+    Example: tiflow job wait nightly --timeout 60
+    """
+    with connect(master_addrs) as client:
+        info = client.wait(job_id, timeout_s=timeout_s)
+    if as_json:
+        print_json(info)
+    else:
+        echo(verdict(info))
+    return 0 if info.state == "Finished" else 1
+
+
+def _show_job(info: "JobInfo") -> None:
+    print_fields(
+        [
+            ("id", info.id),
+            ("state", info.state),
+            ("type", info.type),
+            ("project", info.project if info.project != "default" else ""),
+            ("submitted", ago(info.submitted_at_ms or None)),
+            ("started", ago(info.started_at_ms)),
+            ("ended", ago(info.ended_at_ms)),
+            ("took", took(info)),
+            ("error", info.error),
+            *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
+        ]
+    )
+    echo()
+    if info.members:
+        _show_members(info)
+        return
+    print_table(
+        ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
+        [
+            (
+                one.name,
+                one.total,
+                one.succeeded,
+                one.failed,
+                one.canceled,
+                one.skipped,
+                one.running,
+                one.waiting,
+                span(one.cpu_s),
+                size(one.memory_bytes) if one.memory_bytes else "-",
+            )
+            for one in info.groups
+        ],
+    )
+
+
+def _show_members(info: "JobInfo") -> None:
+    print_table(
+        ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
+        [
+            (
+                one.name,
+                one.state,
+                one.attempt or "-",
+                one.executor or "-",
+                "-" if one.status_age_s is None else f"{span(one.status_age_s)} ago",
+                " ".join(f"{key}={cell(value)}" for key, value in one.status.items()) or "-",
+                cell_text(one.error) or "-",
+            )
+            for one in info.members[:SHOWN_MEMBERS]
+        ],
+    )
+    if len(info.members) > SHOWN_MEMBERS:
+        echo(f"… {len(info.members)} in total; --json shows all")

@@ -1,0 +1,196 @@
+"""Commands that send a job file to the cluster."""
+
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common import (
+    client_options,
+    connect,
+    echo,
+    errors_name,
+    print_json,
+    print_table,
+)
+from tiflow.cli.job.output import open_results, write_results
+from tiflow.cli.job.text import cell, verdict
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.spec.model import GroupSpec, JobSpec
+    from tiflow.spec.views import JobInfo
+
+SHOWN_RESULTS = 10
+SHOWN_FAILURES = 5
+
+
+@click.command()
+@click.argument("file", type=click.Path())
+@click.option(
+    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
+)
+@click.option("--output", metavar="FILE", help="Write all results to FILE, as one JSON object per line; -: stdout.")
+@client_options
+def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as_json: bool) -> int:
+    """Submit a job, wait for it, and print its results.
+
+    Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded, otherwise 1.
+
+    \b
+    Examples:
+      tiflow job run examples/wordcount.toml
+      tiflow job run examples/wordcount.toml --output counts.jsonl
+    """
+    from tiflow.cli.progress import follow
+
+    spec = _load(file, job_id)
+    with connect(master_addrs) as client, open_results(output) as results_file:
+        with errors_name(file):
+            handle = client.submit(spec)
+        echo(f"submitted job {handle.id}", err=True)
+        try:
+            reported: set[tuple[str, int]] = set()
+            info = follow(client.watch(handle.id), lambda: _reasons(client.get(handle.id), reported))
+        except KeyboardInterrupt:
+            echo(
+                f"job {handle.id} has not ended; `tiflow job wait {handle.id}` waits for it, "
+                f"`tiflow job cancel {handle.id}` cancels it",
+                err=True,
+            )
+            raise
+        if results_file is not None:
+            write_results(results_file, handle.results(outcomes=True, pickles=False))
+        if as_json:
+            print_json(info)
+        else:
+            if results_file is None:
+                _show_results(client, info, {group.name for group in spec.groups if _has_results(group)})
+            _show_failures(client, info)
+        echo(verdict(info), err=True)
+    return 0 if info.state == "Finished" else 1
+
+
+@click.command()
+@click.argument("file", type=click.Path(), required=False)
+@click.option(
+    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
+)
+@click.option(
+    "--from",
+    "from_job",
+    metavar="OLD",
+    help="Start with the checkpoints of this ended long-running job; without FILE, also with its settings.",
+)
+@client_options
+def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: str | None, as_json: bool) -> None:
+    """Submit a job and print its id.
+
+    \b
+    Examples:
+      tiflow job submit examples/command.toml --id nightly
+      tiflow job submit replicate.toml --id replicate-2 --from replicate
+    """
+    from msgspec.structs import replace
+
+    from tiflow.spec.update import master_of
+
+    if from_job == "":
+        raise click.BadParameter("is empty; name the job to continue", param_hint="--from")
+    if file is None and from_job is None:
+        raise click.UsageError("Missing argument 'FILE'.")
+    spec = None if file is None else _load(file, job_id)
+    with connect(master_addrs) as client, errors_name(file or f"job {from_job}"):
+        if spec is None:
+            old = client.spec(from_job or "")
+            master_of(old)
+            spec = replace(old, id=job_id)
+        handle = client.submit(spec, from_job=from_job or "")
+    if as_json:
+        print_json({"id": handle.id, "uid": handle.uid})
+    else:
+        echo(handle.id)
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@click.argument("file", type=click.Path())
+@client_options
+def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> None:
+    """Change a long-running job to what FILE says.
+
+    The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
+    and replaces workers as needed. The keys path, attempts, backoff, timeout, grace and [limits] may change, too.
+
+    \b
+    Example: tiflow job update replicate replicate.toml
+    """
+    spec = _load(file, job_id)
+    with connect(master_addrs) as client, errors_name(file):
+        change = client.update(job_id, spec)
+    if as_json:
+        print_json(change)
+        return
+    echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
+    if change.unchecked:
+        echo("warning: the job master checks [config] when it starts; if it refuses, the job fails", err=True)
+    if remedy := {"Paused": "resume", "Failed": "restart", "Canceled": "restart"}.get(change.state):
+        echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
+
+
+def _load(file: str, job_id: str) -> "JobSpec":
+    """Load a job file. Warn about groups without tasks, because a misspelled pattern matches nothing."""
+    from tiflow.spec.job_file import load_job
+    from tiflow.spec.sources import with_items
+
+    described = load_job(file, id=job_id)
+    spec = with_items(described)
+    for group, ready in zip(described.groups, spec.groups, strict=True):
+        if not ready.count:
+            reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
+            echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
+    return spec
+
+
+def _has_results(group: "GroupSpec") -> bool:
+    from tiflow.spec.model import Command
+
+    return not isinstance(group.work, Command) or bool(group.work.result)
+
+
+def _show_results(client: "Client", info: "JobInfo", groups: set[str]) -> None:
+    if not groups:
+        return
+    results = client.results(info.id, outcomes=True, pickles=False)
+    of_groups = (result for result in results if result.group in groups)
+    shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok]
+    results.close()
+    if not shown:
+        return
+    print_table(("GROUP", "TASK", "RESULT"), [(one.group, one.index, cell(one.value)) for one in shown])
+    total = sum(group.total for group in info.groups if group.name in groups)
+    if total > SHOWN_RESULTS:
+        echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
+
+
+def _show_failures(client: "Client", info: "JobInfo") -> None:
+    if not info.failed:
+        return
+    failures = client.failures(info.id, limit=SHOWN_FAILURES)
+    for one in failures:
+        (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
+        item = f" ({cell(task.item)})" if task.item else ""
+        echo(f"{one.group}/{one.index}{item} failed in attempt {one.attempt}: {one.error.strip()}", err=True)
+    if info.failed > SHOWN_FAILURES:
+        echo(f"… {info.failed} tasks failed; `tiflow job results {info.id}` shows their errors", err=True)
+    for one in failures[:1]:
+        echo(f"output: `tiflow job logs {info.id} --task {one.group}/{one.index}`", err=True)
+
+
+def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
+    """Return why tasks wait, beginning with the errors of members that are retried. `reported`: names and attempts of
+    those that were returned before."""
+    failed = [one for one in info.members if one.error and one.attempt and one.state != "stuck"]
+    failed = [one for one in failed if (one.name, one.attempt) not in reported]
+    reported.update((one.name, one.attempt) for one in failed)
+    return [f"{one.name} is retried (attempt {one.attempt}): {one.error.strip()}" for one in failed] + [*info.waiting]

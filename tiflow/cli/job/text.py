@@ -1,0 +1,41 @@
+"""Text that several job commands print."""
+
+from typing import TYPE_CHECKING
+
+from tiflow.cli.common import (
+    span,
+)
+from tiflow.terminal import escape
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import JobInfo
+
+CELL_CHARS = 80
+
+
+def verdict(info: "JobInfo") -> str:
+    if info.long_running:  # its workers come and go, so their number says nothing
+        return f"job {info.id} is {info.state} after {took(info)}"
+    if not info.total:
+        return f"job {info.id} is {info.state}: it had no tasks"
+    parts = [f"{info.succeeded} of {info.total} tasks succeeded"]
+    parts += [f"{info.failed} failed"] if info.failed else []
+    parts += [f"{info.canceled} canceled"] if info.canceled else []
+    parts += [f"{info.skipped} skipped"] if info.skipped else []
+    return f"job {info.id} is {info.state}: {', '.join(parts)} in {took(info)}"
+
+
+def took(info: "JobInfo") -> str:
+    if info.ended_at_ms is None or not info.submitted_at_ms:
+        return "-"
+    return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
+
+
+def cell(value: object) -> str:
+    return cell_text(value if isinstance(value, str) else repr(value))
+
+
+def cell_text(text: str) -> str:
+    """Shorten text to one line of at most CELL_CHARS characters."""
+    text = escape(" ".join(text.split()))
+    return text if len(text) <= CELL_CHARS else f"{text[: CELL_CHARS - 1]}…"
