@@ -104,7 +104,11 @@ deploy_test: dev-setup  ## Test the image and the docker-compose clusters on a r
 ##@ Measure
 
 .PHONY: bench
-bench: engine  ## Measure a cluster of real processes: tasks per second, latency, failover
+bench: engine  ## Measure a cluster of real processes: latency and throughput; BENCH_ARGS="--against COMMIT"
+	$(PY) -m tests.bench.speed $(BENCH_ARGS)
+
+.PHONY: bench-failover
+bench-failover: engine  ## Measure how long a killed leader or executor delays tasks
 	$(PY) -m tests.bench.bench_cluster
 
 .PHONY: bench-peers

@@ -92,10 +92,13 @@ async def shed(port: int, connections_max: int) -> None:
 
     gRPC accepts connections itself and only limits their total, so they are found among the open files.
     """
+    kept = connections_max * 3 // 4
     while True:
         await asyncio.sleep(SHED_INTERVAL_S)
         with suppress(OSError):  # no file can be opened at the moment
-            await asyncio.to_thread(_shed, port, connections_max * 3 // 4)
+            # since Linux 6.2, the size of this directory is the number of open files
+            if not 0 < os.stat("/proc/self/fd").st_size <= kept:
+                await asyncio.to_thread(_shed, port, kept)
 
 
 def _shed(port: int, kept: int) -> None:

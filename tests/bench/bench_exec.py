@@ -25,7 +25,8 @@ from rich.console import Console
 from rich.table import Table
 
 import tiflow
-from tests.bench.bench_cluster import WORK, descendants, rss_mb
+from tests.bench.bench_cluster import WORK
+from tests.bench.processes import rss_mb, tree
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.network import Network, enter_own_network
 from tests.cluster.work import marks
@@ -154,7 +155,7 @@ def executor_frozen(trials: int, network: Network) -> Outcome:
         client = cluster.client()
         for _ in range(trials):
             job, file, indexes = run_tasks_on_e1(cluster, client, 8.0)
-            pids = descendants(cluster.pid("e1"))
+            pids = tree(cluster.pid("e1"))
             old = {line["pid"] for line in marks.read(file) if line["index"] in indexes}
             for pid in pids:
                 os.kill(pid, signal.SIGSTOP)
@@ -218,7 +219,7 @@ def memory(tasks: int) -> Table:
             found = {f"{name} (leader)" if name == cluster.leader() else name: rss_mb(cluster.pid(name))
                      for name in cluster.masters}  # fmt: skip
             for name in cluster.executors:
-                agent, _reaper, guardian, *workers = descendants(cluster.pid(name))
+                agent, _reaper, guardian, *workers = tree(cluster.pid(name))
                 found |= {f"{name} agent": rss_mb(agent), f"{name} guardian": rss_mb(guardian)}
                 found |= {f"{name} worker": rss_mb(worker) for worker in workers}
             seen.append(found)

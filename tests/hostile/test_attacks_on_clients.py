@@ -28,6 +28,7 @@ def fail(text):
 def point_to(location):
     from tiflow.exec.results import Keeper, KeptResult
     Keeper.keep = lambda *_: KeptResult(*location)
+    return bytes(1_000)
 """
 
 

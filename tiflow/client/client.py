@@ -3,8 +3,9 @@
 import os
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -25,6 +26,7 @@ from tiflow.client.options import (
     check_type,
     checked,
     group_spec,
+    is_fast,
     job_spec,
     outputs,
 )
@@ -34,7 +36,7 @@ from tiflow.client.results import Collector, Result
 from tiflow.client.schedules import Schedules
 from tiflow.client.submission import check, check_imported, current_directory, python_work
 from tiflow.clock import SystemClock
-from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
@@ -66,7 +68,7 @@ from tiflow.spec.views import (
 from tiflow.values import parse_addresses
 
 DEFAULT_MASTER_ADDRS = "127.0.0.1:10240"
-POLL_S = 0.5
+POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 LIST_MAX = 1_000
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
@@ -189,9 +191,13 @@ class Client:
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
-        if not spec.id:
-            spec = replace(spec, id=ids.new_id(self._rng, self._clock.now_ms()))
         spec = with_items(spec)
+        while not spec.id:
+            with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
+                return self._submit(replace(spec, id=ids.new_id(self._rng, self._clock.now_ms())), from_job)
+        return self._submit(spec, from_job)
+
+    def _submit(self, spec: JobSpec, from_job: str) -> "JobHandle":
         check(spec)
         token = ids.new_uid(self._rng)  # generated once, so that a repeated request finds the same job
         if from_job:
@@ -298,7 +304,9 @@ class Client:
     def _run_tasks(self, work: Work, count: int, items: tuple[bytes, ...], options: dict[str, Any]) -> "JobHandle":
         name = options.get("name", "main")
         group = group_spec(name, work, options, count=count, items=items, **outputs(options, current_directory()))
-        return self.submit(job_spec((group,), options))
+        fast = is_fast(options)
+        job = self.submit(job_spec((group,), options))
+        return JobHandle(self, job.id, job.uid, fast=True) if fast else job
 
     def run_job(
         self,
@@ -520,6 +528,7 @@ class Client:
             OutcomeUnknown: The job has not ended within `timeout_s`.
         """
         check_type("timeout_s", timeout_s, float | None)
+        pause_s = POLL_S_MIN
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
             job = self.get(id)
@@ -536,7 +545,8 @@ class Client:
                     f"job {id} is still {job.state} after {timeout_s:g} s "
                     f"({job.succeeded + job.failed + job.canceled + job.skipped} of {job.total} tasks have ended)"
                 )
-            time.sleep(min(0.1, max(0.0, deadline_s - time.monotonic())))
+            time.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
+            pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
     def results(
         self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
@@ -751,12 +761,14 @@ class Client:
 
     # ---- helpers
 
-    def _watch(self, id: str, uid: int, from_row: Callable[[], int]) -> Generator[JobUpdate, None, None]:
+    def _watch(
+        self, id: str, uid: int, from_row: Callable[[], int], fast: bool = False
+    ) -> Generator[JobUpdate, None, None]:
         """Yield updates until the job has ended. A later job with the same id is ignored."""
         bound = uid
 
         def request() -> api.WatchJob:
-            return api.WatchJob(id=id, uid=bound, from_row=from_row(), waiter=own_task())
+            return api.WatchJob(id=id, uid=bound, from_row=from_row(), waiter=own_task(), uncommitted=fast)
 
         with closing(self._masters.stream(request)) as updates:
             for update in updates:
@@ -764,7 +776,7 @@ class Client:
                 yield update
 
     def _results(
-        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool
+        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, fast: bool = False
     ) -> Generator[Result, None, None]:
         bound = uid or self.get(id).uid
 
@@ -776,7 +788,9 @@ class Client:
 
         fetch = Fetcher(self._masters, self._executors, id, bound)
         decode = calls.decode if pickles else decode_plain
-        collector = Collector(lambda from_row: self._watch(id, bound, from_row), fetch, states, decode)
+        collector = Collector(
+            lambda from_row: self._watch(id, bound, from_row, fast), fetch, states, decode, fast=fast
+        )
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
                 if not (outcomes or result.ok):
@@ -805,6 +819,7 @@ class JobHandle:
     client: Client  #: client that submitted the job
     id: str  #: job id
     uid: int  #: unique number of the submission; a later job with the same id has another one
+    fast: bool = False  #: whether it was submitted with ``durability="fast"``
 
     def info(self) -> JobInfo:
         """Return the state and the progress of the job. See `Client.get`."""
@@ -812,13 +827,20 @@ class JobHandle:
 
     def wait(self, *, timeout_s: float | None = None) -> JobInfo:
         """Wait until the job has ended, and return its final state. See `Client.wait`."""
+        if timeout_s is None:  # a single request is enough if there is nothing to explain
+            with suppress(NotFound):
+                job = deque(self.client._watch(self.id, self.uid, lambda: NO_ROWS), maxlen=1)[0].job
+                if job.state == "Finished" and job.succeeded == job.total and not job.long_running:
+                    return job
         return self.client.wait(self.id, timeout_s=timeout_s)
 
     def results(
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
     ) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available. See `Client.results`."""
-        return self.client._results(self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles)
+        return self.client._results(
+            self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles, fast=self.fast
+        )
 
     def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""

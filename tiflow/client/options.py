@@ -5,6 +5,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, TypedDict, get_type_hints
 
 import msgspec
@@ -60,6 +61,9 @@ class TaskOptions(JobOptions, total=False):
     #: patterns of output files to keep when a task has ended, such as ``["*.csv", "plots/**"]``. With them, each task
     #: starts in an empty directory
     outputs: Sequence[str]
+    #: "committed", the default, or "fast": the handle yields a result before the masters have stored it, so if the
+    #: leader and the executor fail just then, a task whose result you have seen runs again
+    durability: str
 
 
 class PoolOptions(CommonOptions, total=False):
@@ -72,6 +76,7 @@ class PoolOptions(CommonOptions, total=False):
     initializer: Callable[..., object] | None
     initargs: tuple[Any, ...]  #: arguments of `initializer`
     output: str  #: "show", the default, prints the output of the calls in this process; "log" only logs it
+    durability: str  #: "committed" or "fast", as in `TaskOptions`
     client_ttl_s: float  #: time after which the pool fails if this process no longer responds; 30 by default
 
 
@@ -85,7 +90,7 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
         TypeError: There is no such option.
         InvalidArgument: An option has the wrong type.
     """
-    hints = get_type_hints(known)
+    hints = _hints(known)
     for name, value in options.items():
         if name not in hints:
             near = difflib.get_close_matches(name, hints, n=1)
@@ -96,6 +101,7 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
+_hints = cache(get_type_hints)
 _CHECKED_LATER = ("path", "initializer", "initargs")  #: types that msgspec does not know
 
 
@@ -166,6 +172,14 @@ def outputs(options: Mapping[str, Any], directory: str) -> dict[str, Any]:
     if "outputs" not in options:
         return {"directory": directory}
     return {"outputs": tuple(options["outputs"])}
+
+
+def is_fast(options: Mapping[str, Any]) -> bool:
+    """Whether results may be read before they are committed. Raises InvalidArgument."""
+    durability: str = options.get("durability", "committed")
+    if durability not in ("committed", "fast"):
+        raise InvalidArgument(f'durability = {durability!r:.80}: must be "committed" or "fast"')
+    return durability == "fast"
 
 
 def milliseconds(options: Mapping[str, Any], key: str, default_s: float) -> int:

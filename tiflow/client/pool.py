@@ -15,7 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
-from tiflow.client.options import PoolOptions, checked, group_spec, job_spec, milliseconds
+from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
 from tiflow.client.pool_job import BrokenPool, PoolFuture, PoolJob
 from tiflow.client.submission import check_imported, current_directory, import_path
 from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
@@ -81,7 +81,13 @@ class PoolExecutor(Executor):
         check_group(replace(template, work=any_call, items=items_encode([None])))
         _check_python(masters, template.selectors)
         self._job = PoolJob(
-            masters, executors, spec, template, max_workers or sys.maxsize, show_output=output == "show"
+            masters,
+            executors,
+            spec,
+            template,
+            max_workers or sys.maxsize,
+            show_output=output == "show",
+            fast=is_fast(given),
         )
         _jobs.add(self._job)
         weakref.finalize(self, self._job.close).atexit = False  # no more calls can be submitted

@@ -151,6 +151,7 @@ class PoolJob:
         max_workers: int,
         *,
         show_output: bool,
+        fast: bool = False,
     ) -> None:
         """Submit the job and start the threads.
 
@@ -161,7 +162,9 @@ class PoolJob:
             template: Fields that all groups have in common. Its work is a `Call`.
             max_workers: Maximum number of calls that run at the same time.
             show_output: Print the output of the calls in this process.
+            fast: Accept results before they are committed.
         """
+        self._fast = fast
         self._masters = masters
         self._template = template
         check_job(spec)
@@ -187,6 +190,7 @@ class PoolJob:
         self._droppable: list[str] = []  #: groups whose calls are all done
         self._to_cancel: list[tuple[str, int]] = []
         self._number = 0
+        self._max_workers = max_workers
         self._free = max_workers  #: number of further calls that may be sent
         self._closing = False  #: whether no more calls are accepted
         self._sealed = False  #: whether the masters know that no more groups follow
@@ -391,7 +395,9 @@ class PoolJob:
         return len(groups) < GROUPS_MAX and sum(group.bytes for group in groups) < GROUPS_BYTES_MAX
 
     def _collect(self) -> None:
-        """Wait while more calls are submitted, for up to COLLECT_S."""
+        """Wait while more calls are submitted, for up to COLLECT_S. The only call of a pool does not wait."""
+        if len(self._pending) == 1 and self._free == self._max_workers:
+            return
         until_s = time.monotonic() + COLLECT_S
         seen = 0
         while seen < len(self._pending) and time.monotonic() < until_s:
@@ -495,10 +501,17 @@ class PoolJob:
         """Follow the rows of the job until it has ended."""
 
         def request() -> api.WatchJob:
-            return api.WatchJob(id=self.id, uid=self._uid, from_row=self._row, rows_only=True, waiter=own_task())
+            return api.WatchJob(
+                id=self.id,
+                uid=self._uid,
+                from_row=self._row,
+                rows_only=True,
+                waiter=own_task(),
+                uncommitted=self._fast,
+            )
 
         job = JobInfo()
-        for update in self._masters.stream(request):
+        for update in self._masters.stream(request, moves=True):
             self._last_answer_s = time.monotonic()
             job = update.job
             for placed in update.placed:
@@ -509,6 +522,8 @@ class PoolJob:
                 if row.row >= self._row:
                     self._add_row(row)
                     self._row = row.row + 1
+            for row in update.uncommitted:
+                self._add_row(row)
             if self._over:
                 return
         self._handle_job_end(job)
@@ -571,7 +586,8 @@ class PoolJob:
             del group.futures[future.index]
             if not group.futures:
                 self._droppable.append(group.name)
-                self._changed.notify()
+                if self._pending:
+                    self._changed.notify()
 
     def _release_worker(self, future: PoolFuture) -> None:
         """Allow another call to be sent instead of an ended one."""

@@ -22,7 +22,7 @@ FETCH_AHEAD_BYTES = 16 << 20  #: maximum size of these results together
 RERUN_PAUSE_S = 0.3
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class Result:
     """The outcome of a task."""
 
@@ -32,6 +32,10 @@ class Result:
     error: str  #: why the task did not succeed; "" if it did
     attempt: int  #: number of the last attempt; 0 if unknown, for example for canceled tasks
     state: str  #: succeeded, failed, canceled or skipped
+
+    def __init__(self, group: str, index: int, value: Any, error: str, attempt: int, state: str) -> None:
+        # three times as fast as the generated method of a frozen class
+        self.__dict__.update(group=group, index=index, value=value, error=error, attempt=attempt, state=state)
 
     @property
     def ok(self) -> bool:
@@ -52,6 +56,7 @@ class Collector:
         states: Called with (group, start). Returns the states of some tasks from `start` on. This is needed for tasks
             without a row: commands that succeeded, and canceled or skipped tasks.
         decode: Decodes a value just before its result is yielded.
+        fast: End with the last result, even if the end of the job is not committed yet. The job must not be open.
     """
 
     def __init__(
@@ -60,7 +65,10 @@ class Collector:
         fetch: Callable[[Kept, threading.Event, Callable[[Kept], int]], Fetched],
         states: Callable[[str, int], dict[int, str]],
         decode: Callable[[bytes], Any],
+        *,
+        fast: bool = False,
     ) -> None:
+        self._fast = fast
         self._watch = watch
         self._fetch = fetch
         self._states = states
@@ -68,8 +76,7 @@ class Collector:
         self._page: tuple[str, dict[int, str]] = ("", {})
         self._not_run: dict[str, int] = {}  #: group → number of canceled or skipped tasks
         self._stopped: set[str] = set()  #: workers of a long-running job that were stopped or removed: no failures
-        self._stop = threading.Event()
-        self._pool = ThreadPoolExecutor(FETCH_THREADS, thread_name_prefix="tiflow-fetch")
+        self._threads: tuple[ThreadPoolExecutor, threading.Event] | None = None  #: for fetches, and their stop
         self._updates: Iterator[JobUpdate] | None = None
         self._ended = False
         self._next_row = 0
@@ -80,8 +87,10 @@ class Collector:
         self._lost: dict[Key, tuple[Kept, int]] = {}  #: results whose tasks run again, and the watch at the loss
 
     def close(self) -> None:
-        self._stop.set()
-        self._pool.shutdown(wait=False, cancel_futures=True)
+        if self._threads is not None:
+            pool, stop = self._threads
+            stop.set()
+            pool.shutdown(wait=False, cancel_futures=True)
         self._updates = None
 
     def ordered(self) -> Iterator[Result]:
@@ -123,6 +132,8 @@ class Collector:
     def _wait_for(self, key: Key) -> Result:
         while True:
             entry = self._results.get(key)
+            if type(entry) is tuple:
+                return self._finish(key, entry)
             if isinstance(entry, Kept):
                 self._fetch_ahead(key)
                 if (result := self._finish_fetch(key)) is not None:
@@ -149,7 +160,10 @@ class Collector:
         return not sizes or (len(sizes) < FETCH_AHEAD and sum(sizes) + kept.size_bytes <= FETCH_AHEAD_BYTES)
 
     def _start(self, key: Key, kept: Kept) -> None:
-        self._fetching[key] = (kept, self._pool.submit(self._fetch, kept, self._stop, self._first_needed_row))
+        if self._threads is None:
+            self._threads = ThreadPoolExecutor(FETCH_THREADS, thread_name_prefix="tiflow-fetch"), threading.Event()
+        pool, stop = self._threads
+        self._fetching[key] = (kept, pool.submit(self._fetch, kept, stop, self._first_needed_row))
 
     def _first_needed_row(self, lost: Kept) -> int:
         """Return the first row with a result that was lost with the same executor and was not yielded yet."""
@@ -214,7 +228,7 @@ class Collector:
 
     def _read_update(self) -> bool:
         """Read the next update. Return False if the job has ended and all rows were read."""
-        if self._ended:
+        if self._ended or (self._fast and self._done and not any(0 in done for done in self._done.values())):
             return False
         if self._updates is None:
             self._updates = self._watch(lambda: self._next_row)
@@ -230,6 +244,8 @@ class Collector:
         if update.job.long_running:
             current = {group.name for group in update.job.groups if not group.canceled}
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
+        for row in update.uncommitted:
+            self._add_row(row)
         for row in update.rows:
             if row.row >= self._next_row:
                 self._add_row(row)
@@ -241,7 +257,7 @@ class Collector:
         for index, value in enumerate(values, start=row.start):
             key = (row.group, index)
             if self._done[row.group][index]:
-                continue  # another client had the task run again
+                continue  # it was yielded before its commit, or another client had the task run again
             self._lost.pop(key, None)
             if row.outcome != "succeeded":
                 self._results[key] = Result(*key, None, row.error or row.outcome, row.attempt, "failed")

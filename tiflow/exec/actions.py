@@ -19,6 +19,7 @@ class Assignment(Struct, frozen=True):
     attempt: int
     items: tuple[Raw, ...] = ()  #: items of [start, stop); empty: tasks get their index
     left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
+    tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
 
     @property
     def group(self) -> str:

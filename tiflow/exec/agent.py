@@ -387,6 +387,10 @@ class Agent:
         return sum(batch is not None for batch in self._batches)
 
     @property
+    def waiting_tasks(self) -> int:
+        return sum(stop - start for placement in self._placements.values() for start, stop in placement.waiting)
+
+    @property
     def killing(self) -> bool:
         return self._killing
 
@@ -442,7 +446,15 @@ class Agent:
                 free -= 1
                 if not placement.waiting:
                     placement = next(waiting, None)
+        if placement is not None and not actions:
+            self._release_tentative()
         return actions
+
+    def _release_tentative(self) -> None:
+        """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
+        if all(batch is None or batch.reported_index == batch.current for batch in self._batches):
+            for placement in [one for one in self._placements.values() if one.assignment.tentative]:
+                self._end_waiting(placement, "released")
 
     def _is_blocked(self, batch: _Batch) -> bool:
         """Whether the running task waits for other jobs. Blocked tasks that have ended meanwhile do not count."""

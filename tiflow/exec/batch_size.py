@@ -5,7 +5,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 BATCH_S = 0.025
-BATCH_TASKS_MAX = 256
+BATCH_TASKS_MAX = 512
 BATCH_GROWTH = 8  #: maximum ratio of a batch to the largest completed one
 PACES_MAX = 1_024  #: number of keys to remember
 

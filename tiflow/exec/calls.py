@@ -18,11 +18,14 @@ FUNCTIONS_MAX = 128  #: functions that a worker process keeps loaded
 
 Function: TypeAlias = Callable[..., Any]
 
+_decode_call = msgpack.Decoder(tuple[int, bytes]).decode
+
 
 class Calls:
     def __init__(self) -> None:
         self._loaded: OrderedDict[bytes, Function] = OrderedDict()  #: least recently used first
         self._checked_versions: tuple[str, str] | None = None
+        self._prepared: Call | Python | None = None
         self._initialized = False
 
     def begin(self) -> None:
@@ -34,7 +37,7 @@ class Calls:
         self._prepare(work)
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
-        position, arguments = msgpack.decode(item, type=tuple[int, bytes])
+        position, arguments = _decode_call(item)
         function = self._function(work.functions[position])
         args, kwargs = _load("the arguments", arguments)
         return calls.call, (function, args, kwargs, TaskStopped)
@@ -50,12 +53,15 @@ class Calls:
         return _load("the item", Pickled.of(item).pickle)
 
     def _prepare(self, work: Call | Python) -> None:
+        if work is self._prepared:
+            return
         versions = (work.python, work.cloudpickle)
         if versions != self._checked_versions:
             if reason := calls.misfit(*versions):
                 raise CannotRun(reason)
             self._checked_versions = versions
         script.enter(work.main)
+        self._prepared = work
 
     def _initialize(self, pickled: bytes) -> None:
         function, args = _load(calls.THE_INITIALIZER, pickled)

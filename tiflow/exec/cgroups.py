@@ -3,7 +3,7 @@
 The resources of an attempt are then measured and limited as a whole, and none of its processes can escape.
 
     <parent>/tiflow-<uid>/          all attempts; the parent is the executor's own cgroup, or the configured one
-    <parent>/tiflow-<uid>/<token>/  one child
+    <parent>/tiflow-<uid>/<token>/  one child; l<number> if it was forked in advance
     <parent>/tiflow-agent/          the executor itself, if it had to leave the parent: only leaves have processes
 
 Standard library only: the guardian imports this.
@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from tiflow.exec import capacity
+from tiflow.exec import capacity, procs
 
 _CONTROLLERS = ("memory", "pids")
 _AGENT = "tiflow-agent"
@@ -262,8 +262,7 @@ def _value(path: str, key: str) -> int:
 
 def _read(path: str | Path) -> str:
     try:
-        with open(path) as file:
-            return file.read().strip()
+        return procs.read(os.fspath(path)).decode().strip()
     except OSError:
         return ""
 

@@ -37,6 +37,7 @@ def assignment(message: pb.Assignment) -> Assignment:
         attempt=message.attempt,
         items=items,
         left=message.left,
+        tentative=message.tentative,
     )
 
 

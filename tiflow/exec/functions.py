@@ -18,6 +18,8 @@ from tiflow.spec.python.running import importing, run
 if TYPE_CHECKING:
     from tiflow.exec.calls import Calls
 
+_decode = msgpack.Decoder().decode
+
 
 class Batch(Struct, array_like=True, frozen=True):
     """Tasks [start, stop) of a group, for a worker process."""
@@ -43,7 +45,7 @@ class Functions:
     def find(self, batch: Batch, index: int) -> tuple[Callable[..., bytes], tuple[Any, ...]]:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
-        assert isinstance(work, Python | Call)
+        assert type(work) is Python or type(work) is Call  # isinstance takes longer than a short task
         if work.path != self._path:
             self._set_path(work.path)
         if self._calls is not None:
@@ -57,7 +59,7 @@ class Functions:
             function = self._found.get(work.function) or self._find(work.function)
         if not batch.items:
             return _result, (function, index)
-        item = msgpack.decode(batch.items[index - batch.start])
+        item = _decode(batch.items[index - batch.start])
         return _result, (function, self._pickle_loader().item(work, item) if type(item) is msgpack.Ext else item)
 
     def _pickle_loader(self) -> "Calls":
@@ -97,6 +99,19 @@ class Functions:
         return function
 
 
+def warm_up() -> None:
+    """Import a module and call its function like a task, and leave no trace of that."""
+    directory = os.path.dirname(__file__) + "/warm_up"
+    sys.path.insert(0, directory)
+    try:
+        _shadowed([directory])
+        _result(Functions()._find("tiflow_warm_up:echo"), _decode(b"\0"))
+    finally:
+        sys.path.remove(directory)
+        sys.path_importer_cache.pop(directory, None)
+        sys.modules.pop("tiflow_warm_up", None)
+
+
 def _result(function: Callable[[Any], object], item: Any) -> bytes:
     """Call the function and encode its return value. Raises CannotRun if it cannot be encoded."""
     value = run(function, item)
@@ -114,11 +129,8 @@ def _shadowed(own: list[str]) -> list[str]:
     for part in own:
         with suppress(OSError):
             found |= {entry.removesuffix(".py") for entry in os.listdir(part)}
-    return [
-        name
-        for name in list(sys.modules)
-        if name.partition(".")[0] in found and _is_replaceable(name.partition(".")[0], own)
-    ]
+    packages = {name for name in found if name in sys.modules and _is_replaceable(name, own)}
+    return [name for name in list(sys.modules) if name.partition(".")[0] in packages] if packages else []
 
 
 def _is_replaceable(name: str, own: list[str]) -> bool:

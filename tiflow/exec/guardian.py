@@ -20,6 +20,7 @@ every child that it has not started itself, and reports the end of a task when a
 
 import fcntl
 import gc
+import itertools
 import json
 import math
 import os
@@ -32,12 +33,14 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Never
 
 from tiflow import stderr
-from tiflow.exec import cgroups, guardian_protocol, procs, program, sandbox
+from tiflow.exec import cgroups, guardian_protocol, launchers, procs, program, sandbox
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.launchers import Launcher, Launchers
 from tiflow.exec.task_user import TaskUser
 
 if TYPE_CHECKING:  # slow to import: `main` does it after the reaper was forked
@@ -48,6 +51,7 @@ KILL_TREE_S = 0.1  #: descendants of a killed process are killed, too, if it is 
 CLEAN_S_MAX = 0.2  #: `kill_all` is answered at the latest this long after the last process was found and killed
 STUCK_S = 1.0  #: a process that is not gone this long after it was killed hangs in the kernel
 STUCK_CHECK_S = 0.5  #: interval of checks while processes are stuck
+WARM_UPS = 10  #: Python specializes code that has run this often, which worker processes then need not do
 _ERROR_MAX = 600  #: characters; a line of this length is written atomically (PIPE_BUF)
 _NOT_STARTED = 127  #: exit code of a child that could not execute its program and has written the reason
 _MEASURES = ("cpu_us", "memory_bytes")
@@ -76,6 +80,9 @@ class Guardian:
         self._timer = procs.BootTimer()
         self._tokens: dict[int, str] = {}  #: token of each running child, by pid
         self._pids: dict[str, int] = {}  #: the same, by token
+        self._launchers = Launchers()
+        self._launcher_numbers = itertools.count(1)
+        self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
         self._memories: dict[str, int] = {}  #: descriptors of the memory that worker processes share with the agent
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, Message] = {}  #: ended commands that the agent may not know of
@@ -106,6 +113,10 @@ class Guardian:
             if (ended and self._reap()) or (self._check_at_s is not None and time.monotonic() >= self._check_at_s):
                 self._check_killed()
             self._flush()
+            if not self._launchers.wanted:
+                self._kill_launchers()
+            elif self._started and not ended and not self._unanswered and procs.boot_ns() < self._until_ns:
+                self._fork_launchers()
         if self._cgroups is not None:
             self._cgroups.kill_all()
         procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed
@@ -188,50 +199,86 @@ class Guardian:
         try:
             if order["op"] == "worker":
                 self._memories[token] = os.dup(fds[1])
-            pid = os.fork()
+                pid = os.fork()
+            elif (launcher := self._launchers.launch(order, fds)) is not None:
+                pid = launcher.pid
+            else:
+                pid = procs.fork_for_exec()
         except OSError as error:
             self._drop_memory(token)
             reason = f"no process could be started: {error.strerror}"
             self._send({"op": "error", "token": token, "error": reason, "final": False})
             return
         if pid == 0:
-            os._exit(self._run_child(guardian, order, fds))  # the child must not return into the guardian's loop
+            run = self._run_worker if order["op"] == "worker" else self._run_command
+            self._run_child(guardian, lambda: run(order, fds))
         if "task" in order:
             self._started[token] = (*order["task"], time.monotonic())
         self._tokens[pid] = token
         self._pids[token] = pid
 
+    def _fork_launchers(self) -> None:
+        guardian = os.getpid()
+        with suppress(OSError):  # then the next command forks, and reports the error
+            while len(self._launchers.ready) < launchers.READY_MAX:
+                name = f"l{next(self._launcher_numbers)}"
+                near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                with far:
+                    pid = procs.fork_for_exec()
+                    self._launchers.ready[pid] = Launcher(pid, near)
+                    if pid == 0:
+                        self._run_child(guardian, partial(self._run_launcher, name, far))
+                self._cgroup_names[pid] = name
+
     # ---- in a new process
 
-    def _run_child(self, guardian: int, order: Message, fds: list[int]) -> int:
-        """Run a worker process or a command. Return the exit code."""
+    def _run_child(self, guardian: int, run: Callable[[], None]) -> Never:
+        """Set up a child, call `run`, and exit: the child must not return into the guardian's loop."""
         try:
             os.setsid()
             procs.die_with_parent(guardian)
             procs.become_subreaper()
             self._enter_sandbox()
             signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _EXIT_SIGNALS)
-            if order["op"] == "worker":
-                self._run_worker(fds, order["token"])
-            else:
-                program.become(order, fds, self._usual_files, self._cgroups, self._user)
+            procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
+            procs.set_mask(signal.SIG_UNBLOCK, _EXIT_SIGNALS)
+            self._launchers.close_sockets()
+            run()
+            os._exit(0)
+        except BaseException:  # noqa: BLE001
+            stderr.write_or_drop(traceback.format_exc())
+        finally:
+            os._exit(70)
+
+    def _run_command(self, order: Message, fds: list[int]) -> None:
+        bounded = self._cgroups is not None and self._cgroups.enter(order["token"], order["limits"]["memory_bytes"])
+        self._execute(order, fds, bounded=bounded)
+
+    def _run_launcher(self, name: str, sock: socket.socket) -> None:
+        bounded = self._cgroups is not None and self._cgroups.enter(name, 0)
+        order, fds = launchers.receive(sock)
+        if self._cgroups is not None and bounded and (memory_bytes := order["limits"]["memory_bytes"]):
+            try:
+                cgroups.limit_memory(f"{self._cgroups.path}/{name}", memory_bytes)
+            except OSError:
+                bounded = False
+        self._execute(order, fds, bounded=bounded)
+
+    def _execute(self, order: Message, fds: list[int], *, bounded: bool) -> None:
+        try:
+            program.become(order, fds, self._usual_files, self._user, bounded=bounded)
         except program.CannotStart as error:
             failure = {"op": "error", "token": order["token"], "error": str(error)[:_ERROR_MAX], "final": error.final}
             line = json.dumps(failure, ensure_ascii=False) + "\n"
             os.write(self._failures_w, line.encode(errors="backslashreplace"))
-            return _NOT_STARTED
-        except BaseException:  # noqa: BLE001
-            stderr.write_or_drop(traceback.format_exc())
-            return 70
-        return 0
+            os._exit(_NOT_STARTED)
 
-    def _run_worker(self, fds: list[int], token: str) -> None:
+    def _run_worker(self, order: Message, fds: list[int]) -> None:
         from tiflow.exec import worker
 
         assert self._settings is not None
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # the default of Python
+        token = order["token"]
+        procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
         for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[2:])):
             os.dup2(fd, number)
             os.close(fd)
@@ -247,7 +294,7 @@ class Guardian:
                 cgroups = ""
             self._user.become()
         settings = self._settings.of(token, cgroups)
-        worker.serve(socket.socket(fileno=fds[0]), fds[1], settings)
+        worker.serve(fds[0], fds[1], settings)
 
     # ---- end of processes
 
@@ -258,7 +305,13 @@ class Guardian:
             self._check_at_s = min(now_s + CHECK_S, self._check_at_s or math.inf)
         procs.kill(pid, signal.SIGKILL)
 
+    def _kill_launchers(self) -> None:
+        for pid in list(self._launchers.ready):
+            self._launchers.remove(pid)
+            self._kill(pid)
+
     def _kill_all(self) -> None:
+        self._kill_launchers()
         if self._cgroups is not None:
             self._cgroups.kill_all()
         for pid in self._tokens:
@@ -279,14 +332,24 @@ class Guardian:
                 self._killed.pop(dead[0], None)
                 if dead[0] in self._tokens:
                     self._note_exit(*dead)
+                elif dead[0] in self._cgroup_names:
+                    self._forget_launcher(dead[0])
         return ended
+
+    def _forget_launcher(self, pid: int) -> None:
+        if pid in self._launchers.ready:
+            self._launchers.remove(pid)
+        name = self._cgroup_names.pop(pid)
+        if self._cgroups is not None:
+            self._cgroups.end(name)
 
     def _note_exit(self, pid: int, status: int, used: resource.struct_rusage) -> None:
         token = self._tokens.pop(pid)
         del self._pids[token]
         exit: Message = {"op": "exit", "token": token, "status": status}
         exit |= {"cpu_us": int((used.ru_utime + used.ru_stime) * 1e6), "memory_bytes": used.ru_maxrss << 10}
-        usage = self._cgroups.end(token) if self._cgroups is not None else None
+        cgroup = self._cgroup_names.pop(pid, token)
+        usage = self._cgroups.end(cgroup) if self._cgroups is not None else None
         if usage is not None and not token.startswith("w"):  # worker processes measure each of their tasks
             exit |= {name: value for name, value in usage._asdict().items() if value and name in _MEASURES}
         if usage is not None and usage.oom:
@@ -313,7 +376,7 @@ class Guardian:
         /proc may omit a child while another one exits; that exit triggers another check."""
         if self._cgroups is not None:
             self._cgroups.sweep()
-        strays = {pid for pid in procs.children() if pid not in self._tokens}
+        strays = {pid for pid in procs.children() if pid not in self._tokens and pid not in self._cgroup_names}
         new = strays - self._killed.keys()
         for pid in new:
             self._kill(pid)
@@ -410,8 +473,10 @@ def main() -> None:
     _fork_reaper(agent, lock, path)
     executor.append(os.getpid())
     import tiflow.exec.calls
-    import tiflow.exec.worker  # noqa: F401  once, not in each worker process
+    import tiflow.exec.worker  # once, not in each worker process
 
+    for _ in range(WARM_UPS):
+        tiflow.exec.worker.warm_up()
     gc.collect()
     gc.disable()  # a collection would copy pages shared with worker processes; the main loop creates no cycles
     gc.freeze()

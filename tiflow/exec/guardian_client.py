@@ -208,7 +208,8 @@ class GuardianClient:
         self._sock.settimeout(max(KILL_S_MAX, min(SILENCE_S_MAX, left_s)))
         try:
             sent = socket.send_fds(self._sock, [data], list(fds)) if fds else 0
-            self._sock.sendall(data[sent:])
+            if sent < len(data):
+                self._sock.sendall(data[sent:])
         except TimeoutError:
             log.error("guardian_unresponsive")
             self._kill()

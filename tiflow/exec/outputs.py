@@ -69,7 +69,8 @@ class KeptFile(TypedDict):
 def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
     """Yield the files of a job on this executor, ordered by group and task."""
     for group, index, attempt, path in layout.attempts_with_files(data_dir, job_uid):
-        for name in list(_files(path)) or [""]:
+        # `collect` stores only valid names, but a task may have written here
+        for name in [name for name in _files(path) if _text(name) == name] or [""]:
             size = os.lstat(f"{path}/{name}").st_size if name else 0
             yield KeptFile(group=group, index=index, attempt=attempt, name=name, size_bytes=size)
 

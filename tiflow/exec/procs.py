@@ -1,5 +1,6 @@
 """Linux process control: limits, signals, subreapers. Standard library only: the guardian imports this."""
 
+import _signal  # type: ignore[import-not-found]
 import contextlib
 import ctypes
 import os
@@ -8,7 +9,8 @@ import signal
 import struct
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Never
 
 PR_SET_PDEATHSIG = 1
@@ -19,6 +21,7 @@ GONE_S_MAX = 1.0  #: a process that still exists this long after SIGKILL hangs i
 _READ_BYTES = 1 << 16
 
 _libc = ctypes.CDLL(None, use_errno=True)
+_fork = ctypes.PyDLL(None, use_errno=True).fork
 
 
 def tiflow_program(module: str, *args: str) -> list[str]:
@@ -67,12 +70,26 @@ def limit(limits: Mapping[str, int], *, memory: bool) -> None:
             _, hard = resource.getrlimit(kind)
             most = most if hard == resource.RLIM_INFINITY else min(most, hard)
             resource.setrlimit(kind, (most, most))
-    os.nice(limits["nice"])
+    if limits["nice"]:
+        os.nice(limits["nice"])
 
 
-def boot_ns() -> int:
-    """Return the nanoseconds since the machine started, including the time during which it was suspended."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+#: returns the nanoseconds since the machine started, including the time during which it was suspended
+boot_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
+#: `signal.signal` and `signal.pthread_sigmask` without their conversions to enums, which are slow in a new process
+set_handler: Callable[[int, object], object] = _signal.signal
+set_mask: Callable[[int, Iterable[int]], object] = _signal.pthread_sigmask
+DEFAULT_HANDLER: object = _signal.SIG_DFL
+
+
+def fork_for_exec() -> int:
+    """Fork like `os.fork`, for a child that soon executes a program. This process must have a single thread.
+
+    It omits the handlers of `threading` and `logging`, which take a third of the time of a short command."""
+    pid: int = _fork()
+    if pid < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return pid
 
 
 def become_subreaper() -> None:

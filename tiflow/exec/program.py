@@ -13,7 +13,6 @@ import signal
 from typing import Never
 
 from tiflow.exec import MEMBER_FD_VARIABLE, procs
-from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.task_user import TaskUser
 
@@ -29,15 +28,14 @@ class CannotStart(Exception):
         self.final = final
 
 
-def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | None, user: TaskUser | None) -> Never:
+def become(order: Message, fds: list[int], usual_files: int, user: TaskUser | None, *, bounded: bool) -> Never:
     """Replace this process by the program of a message of `GuardianClient.start_command`.
 
     Args:
         fds: Descriptors of stdout and stderr, and for a member of its socket to the agent.
         usual_files: The soft limit on open files, unless `order` has a limit.
-        cgroups: If given, the process creates its own cgroup, to limit its total memory if possible. Otherwise each
-            of its processes has a memory limit.
         user: If given, the program runs as this user.
+        bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
 
     Raises:
         CannotStart: The program cannot be executed.
@@ -51,9 +49,8 @@ def become(order: Message, fds: list[int], usual_files: int, cgroups: Cgroups | 
             os.set_inheritable(fds[2], True)
             env |= {MEMBER_FD_VARIABLE: str(fds[2])}
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
-            signal.signal(signum, signal.SIG_DFL)
+            procs.set_handler(signum, procs.DEFAULT_HANDLER)
         limits = order["limits"]
-        bounded = cgroups is not None and cgroups.enter(order["token"], limits["memory_bytes"])
         if user is not None:
             user.become()
         if cwd:
@@ -87,9 +84,11 @@ def _enter(cwd: str, directory: str) -> None:
 def _execute(argv: list[str], env: dict[str, str]) -> Never:
     """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
     program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-    paths = [program] if "/" in program else [f"{part}/{program}" for part in os.get_exec_path(env)]
+    paths = [program] if "/" in program else [f"{part}/{program}" for part in env.get("PATH", os.defpath).split(":")]
     refused: OSError = missing
     for path in paths:
+        if len(paths) > 1 and not os.access(path, os.F_OK):  # cheaper than an execve that fails
+            continue
         try:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):

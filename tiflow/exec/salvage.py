@@ -33,7 +33,7 @@ def reports(memory_fd: int) -> list[Report]:
         words.release()
         found: list[Report] = []
         try:
-            ends = worker.ends(memory, 0, filled, most=filled)
+            ends = worker.ends(memory, 0, filled, most=worker.SHARED_BYTES)
         except worker.Damaged:
             return found
         for at, end in enumerate(ends, start=index):

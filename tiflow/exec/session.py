@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from tiflow import errors
 from tiflow.clock import SystemClock, proven_offset_ms
+from tiflow.eventloop import Wakeup
 from tiflow.exec import convert, journal, reporter
 from tiflow.exec.agent import Agent
 from tiflow.exec.journal import Journal
@@ -40,6 +41,7 @@ GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
+BUSY_TASKS, BUSY_FLUSH_S = 512, 0.02  #: the same while this many tasks per slot wait: each batch costs a commit
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 TTL_S_DEFAULT = 5.0  #: until a leader has sent its TTL
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
@@ -133,12 +135,13 @@ class Session:
         self._explained: dict[str, tuple[str, str]] = {}  #: master → gRPC's error details, and their explanation
         self._seq = 0  #: number of the last heartbeat
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
-        self._wake = asyncio.Event()
+        self._wake = Wakeup()
         self._flushed_at = 0.0
         self._refused_since: float | None = None
         self._received_at = 0.0
         self._closing = False
-        runner.on_change = runner.members.on_report = self._wake.set
+        self._sent_unhealthy = ""
+        runner.on_change, runner.members.on_report = self._on_change, self._wake.set
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
@@ -304,6 +307,7 @@ class Session:
             cluster_id=self._cluster_id,
             draining=self._agent.draining,
             location=identity.location,
+            reads_more=True,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )
 
@@ -362,13 +366,18 @@ class Session:
 
     # ---- messages to the leader
 
+    def _on_change(self) -> None:
+        agent = self._agent
+        if agent.outbox.sendable or agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
+            self._wake.set()
+
     async def _send(self, stream: _Stream) -> None:
         """Send heartbeats and reports, first the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
         beat_at = kept_at = status_at = now()
         held_at = beat_at + HELD_BEATS * self._keepalive_s  # the hello has them
-        sent_draining, sent_unhealthy = False, ""
+        sent_draining = False
         members = self._runner.members
         while True:
             if self._agent.draining and not sent_draining:
@@ -377,9 +386,9 @@ class Session:
             if now() >= held_at:
                 held_at = now() + HELD_BEATS * self._keepalive_s
                 await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
-            if now() >= beat_at or sent_unhealthy != self._agent.unhealthy:
+            if now() >= beat_at or self._sent_unhealthy != self._agent.unhealthy:
                 beat_at = now() + self._keepalive_s
-                sent_unhealthy = self._agent.unhealthy
+                self._sent_unhealthy = self._agent.unhealthy
                 await self._send_heartbeat(stream)
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
@@ -394,6 +403,8 @@ class Session:
             wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
             if outbox.sendable and not self._agent.lapsed:
                 flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
+                if self._agent.waiting_tasks >= BUSY_TASKS * self._agent.slots:
+                    flush_at = self._flushed_at + BUSY_FLUSH_S
                 if now() >= flush_at:
                     self._flushed_at = now()
                     await stream.write(pb.ExecutorMessage(events=convert.events(outbox.take())))
@@ -405,10 +416,7 @@ class Session:
                 return
             if self._agent.lapsed:
                 raise _Disconnect("the lease is lost")
-            self._wake.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0005, wait_s)):
-                    await self._wake.wait()
+            await self._wake.wait(max(0.0, wait_s))
 
     async def _send_heartbeat(self, stream: _Stream) -> None:
         self._seq += 1
@@ -448,6 +456,8 @@ class Session:
                 raise _Disconnect("the leader closed the stream")
             self._received_at = now()
             self._handle(message)
+            for following in message.more:
+                self._handle(following)
 
     def _handle(self, message: pb.LeaderMessage) -> None:
         match message.WhichOneof("body"):
@@ -475,7 +485,7 @@ class Session:
             case "events_ack":
                 self._agent.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)
-                self._wake.set()
+                self._on_change()
             case "members":
                 self._check_term(message.members.term)
                 self._runner.members.take_rows(message.members)

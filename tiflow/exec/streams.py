@@ -35,9 +35,9 @@ class Streams:
         #: tasks may close or replace descriptors 1 and 2
         self._out, self._err = (fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 3) for fd in (1, 2))
         self._files = _new_stream(0), _new_stream(1)
-        self._unread = select.epoll()  #: readable if any of the two pipes has data
+        self._unread = select.poll()  #: reports the pipes that have data
         for pipe in (self._out, self._err):
-            self._unread.register(os.open(f"/proc/self/fd/{pipe}", os.O_RDONLY | os.O_CLOEXEC), select.EPOLLIN)
+            self._unread.register(os.open(f"/proc/self/fd/{pipe}", os.O_RDONLY | os.O_CLOEXEC), select.POLLIN)
 
     def flush(self) -> None:
         out, err = self._files
@@ -56,15 +56,13 @@ class Streams:
                 with contextlib.suppress(Exception):  # a task may have replaced them by any object
                     file.flush()
 
-    def wait_until_read(self) -> None:
-        """Wait until the agent has read all output so far, but not for child processes that continue to write."""
+    def prepare_next(self) -> None:
+        """Restore the standard streams for the next task. Before that, wait until the agent has read all output so
+        far, but not for child processes that continue to write."""
         # the order matters: data that has left the pipe is still being read
-        if self._unread.poll(0, 1) or self._words[READING]:
+        if self._unread.poll(0) or self._words[READING]:
             self._wait(self._out, TAKEN)
             self._wait(self._err, TAKEN + 1)
-
-    def restore(self) -> None:
-        """Restore the standard streams for the next task."""
         self._reopen()
         out, err = self._files
         # a replaced stream may be closed later, together with another one that shares its buffer
@@ -72,9 +70,10 @@ class Streams:
             self._files = _new_stream(0), _new_stream(1)
 
     def _reopen(self) -> None:
-        for number, fd in ((1, self._out), (2, self._err)):
-            os.dup2(fd, number)
-            os.set_blocking(fd, True)
+        os.dup2(self._out, 1)
+        os.dup2(self._err, 2)
+        os.set_blocking(1, True)
+        os.set_blocking(2, True)
 
     def write_error(self, text: str) -> None:
         """Write to the stderr log of the task, even if the task has redirected stderr."""

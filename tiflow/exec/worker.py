@@ -8,24 +8,26 @@ import faulthandler
 import importlib
 import mmap
 import os
+import select
 import signal
-import socket
 import struct
 import threading
 import time
+from contextlib import suppress
 from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta, Struct, convert, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
-from tiflow.exec import layout, outputs
+from tiflow.exec import functions, layout, outputs, procs
 from tiflow.exec.functions import Batch, Functions
+from tiflow.exec.procs import boot_ns
 from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.streams import Streams
 from tiflow.exec.worker_resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.spec.failures import CannotRun, cut, describe, traceback_of
-from tiflow.spec.model import ERROR_CHARS_MAX, ErrorText, Result
+from tiflow.spec.model import ERROR_CHARS_MAX, RESULT_INLINE_BYTES_MAX, ErrorText, GroupSpec, Limits, Python, Result
 
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
@@ -34,7 +36,7 @@ END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
 #: words at the beginning of the shared memory
 POSITION = 0  #: batch number << 32 | index of the current or last task
 STARTED_NS = 1  #: start time of that task, CLOCK_BOOTTIME
-FILLED = 2  #: size of the encoded Ends; updated by the worker after the data, reset to 0 by the agent
+FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
 DONE = 3  #: number of the last completed batch
 SKIP = 4  #: set by the agent: batches up to this number start no further tasks
 STOP = 5  #: set by the agent before SIGTERM: the running task of batches up to this number must stop
@@ -86,8 +88,20 @@ class End(Struct, array_like=True, frozen=True):
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
 
 
-_decode_end = msgpack.Decoder(End).decode
+_ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
+_decode_ends = msgpack.Decoder(list[End]).decode
+_encode = msgpack.Encoder().encode
 _decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each worker process
+
+
+_UNLIMITED = Limits()
+_variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
+
+
+def _set_variable(name: bytes, value: bytes) -> None:
+    """Set an environment variable. `os.environ` needs as long for that as the rest of a short task."""
+    os.putenv(name, value)
+    _variables[name] = value
 
 
 def settings_of(settings: dict[str, Any]) -> Settings:
@@ -99,47 +113,62 @@ class Damaged(Exception):
     """The shared memory has invalid data: a task has overwritten it."""
 
 
-def ends(memory: mmap.mmap, start: int, stop: int, most: int) -> list[End]:
-    """Decode the Ends in bytes [start, stop) of the shared memory, at most `most`. Raises Damaged."""
-    found: list[End] = []
+def ends(memory: mmap.mmap, before: int, filled: int, most: int) -> list[End]:
+    """Decode the Ends between two values of FILLED, at most `most`. Raises Damaged."""
+    (first, start), (count, stop) = divmod(before, 1 << 32), divmod(filled, 1 << 32)
+    if not (0 <= count - first <= most and start <= stop <= SHARED_BYTES - ENDS_AT):
+        raise Damaged(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
     try:
-        while start < stop <= SHARED_BYTES - ENDS_AT and len(found) < most:
-            at = ENDS_AT + start + LENGTH.size
-            (length,) = LENGTH.unpack_from(memory, ENDS_AT + start)
-            start += LENGTH.size + length
-            found.append(_decode_end(memory[at : at + length]))
-    except (struct.error, ValueError, RecursionError) as error:
+        return _decode_ends(_ARRAY.pack(0xDD, count - first) + memory[ENDS_AT + start : ENDS_AT + stop])
+    except (ValueError, RecursionError) as error:
         raise Damaged(str(error)) from None
-    if start != stop:
-        raise Damaged(f"the length is {stop} bytes, but the data ends at {start}")
-    return found
 
 
-def serve(sock: socket.socket, memory_fd: int, settings: Settings) -> None:
-    """Run batches from `sock` until it is closed."""
+def serve(fd: int, memory_fd: int, settings: Settings) -> None:
+    """Run batches from the socket `fd` until it is closed.
+
+    A short job spends most of its CPU time on copying the pages that this new process writes to, and Python writes
+    to each object that it uses. So the start uses few modules, and `warm_up` copies pages before a job arrives."""
     memory = mmap.mmap(memory_fd, SHARED_BYTES)
     os.close(memory_fd)
     faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
-    worker = Worker(sock, memory, settings)
+    worker = Worker(fd, memory, settings)
     worker.preload()
-    stream = sock.makefile("rb")
+    waiting = select.poll()
+    waiting.register(fd, select.POLLIN)
+    if not waiting.poll(0):
+        warm_up()
+    stream = open(fd, "rb", closefd=False)  # noqa: SIM115
     while not worker.stopped and (head := stream.read(LENGTH.size)):
         body = stream.read(LENGTH.unpack(head)[0])
         worker.run(_decode_batch(body))
 
 
+def warm_up() -> None:
+    """Run the code that the first task needs."""
+    _decode_batch(_EXAMPLE)
+    with suppress(CannotRun):  # the user of tasks may not read the files of tiflow
+        functions.warm_up()
+    meter = Meter()
+    meter.begin()
+    _encode(End(b"", 0, "", False, False, *meter.read()))
+    resident_bytes()
+
+
+_EXAMPLE = _encode(Batch(1, 1, GroupSpec(name="main", work=Python(function="a:b"), count=1), 0, 1, 1, ()))
+
+
 class Worker:
-    def __init__(self, sock: socket.socket, memory: mmap.mmap, settings: Settings) -> None:
+    def __init__(self, fd: int, memory: mmap.mmap, settings: Settings) -> None:
         self._settings = settings
         self._work_dir: WorkDirectory | None = None  #: created for the first batch
         self._meter = Meter()
         self._tasks = 0
         self._rss_before = 0  #: resident memory after the first batch, in bytes
-        self._sock = sock
+        self._fd = fd  #: socket to the agent; -1 in children of tasks
         self._memory = memory
         self._words = memoryview(memory)[:ENDS_AT].cast("Q")
         self._keeper = settings.keeper
-        self._encode_end = msgpack.Encoder().encode
         self._functions = Functions()
         self._streams = Streams(self._words)
         #: whether a task was stopped; then the process exits, with the task's threads and children
@@ -147,7 +176,7 @@ class Worker:
         self._pid = os.getpid()
         self._number = 0  #: number of the current batch
         self._stoppable = False  #: whether a task is running
-        signal.signal(signal.SIGTERM, self._on_sigterm)
+        procs.set_handler(signal.SIGTERM, self._on_sigterm)
         self._masks = threading.local()  #: signal masks of forking threads
         os.register_at_fork(
             before=self._block_sigterm, after_in_child=self._detach_child, after_in_parent=self._restore_sigterm
@@ -162,12 +191,11 @@ class Worker:
 
     def _detach_child(self) -> None:
         """Detach a child process that a task has forked: it must not read batches or keep the socket open, and
-        SIGTERM must end it. The socket object forgets its descriptor, whose number may be reused in further
-        children."""
+        SIGTERM must end it. The number of the descriptor is forgotten: further children may reuse it."""
         if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._restore_sigterm()
-        fd = self._sock.detach()
+        fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
@@ -183,43 +211,39 @@ class Worker:
         """Run the tasks of a batch in order, until the agent skips the rest."""
         words, memory, streams = self._words, self._memory, self._streams
         work_dir = self._start_batch(batch)
-        notified_ns = time.monotonic_ns()
-        filled = 0
-        for index in range(batch.start, batch.stop):
-            words[STARTED_NS] = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-            words[POSITION] = batch.number << 32 | index  # before SKIP is read, for `Agent.tick`
-            if words[SKIP] >= batch.number or filled + END_BYTES_MAX > SHARED_BYTES - ENDS_AT:
+        number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
+        notify_ns = boot_ns() + NOTIFY_NS
+        at = ENDS_AT
+        for count, index in enumerate(range(batch.start, batch.stop), 1):
+            words[STARTED_NS] = boot_ns()
+            words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
+            if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
                 break
-            os.environ["TIFLOW_INDEX"] = str(index)
+            _set_variable(b"TIFLOW_INDEX", b"%d" % index)
             result = self._run_stoppable_task(batch, index)
             streams.flush()  # before the agent can read its End
             if os.getpid() != self._pid:
                 os._exit(0)  # a child process that the task has forked has returned from the function, too
-            if work_dir.go_back() or batch.spec.outputs:
+            if work_dir.go_back() or has_outputs:
                 result = self._collect_files(work_dir, batch, index, result)
-            now_ns = time.monotonic_ns()
-            notify = now_ns - notified_ns >= NOTIFY_NS
-            if notify or index + 1 == batch.stop:  # the usage of short tasks is measured together
+            notify = index != last and boot_ns() >= notify_ns
+            if notify or index == last:  # the usage of short tasks is measured together
                 cpu_us, memory_bytes = self._meter.read()
                 result = replace(result, cpu_us=cpu_us, memory_bytes=memory_bytes)
-            end = self._encode_end(result)
-
-            end = LENGTH.pack(len(end)) + end
-            at = ENDS_AT + filled
-            memory[at : at + len(end)] = end
-            filled += len(end)
-            words[FILLED] = filled  # last, so that the agent reads complete data only
-            streams.wait_until_read()
-            streams.restore()
+            end = _encode(result)
+            start, at = at, at + len(end)
+            memory[start:at] = end
+            words[FILLED] = count << 32 | at - ENDS_AT  # last, so that the agent reads complete data only
+            streams.prepare_next()
             if self.stopped:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
             if notify:
-                notified_ns = now_ns
-                self._sock.send(b".")
+                notify_ns = boot_ns() + NOTIFY_NS
+                os.write(self._fd, b".")
         self._tasks += batch.stop - batch.start
         words[RECYCLE] = self._must_recycle()
         words[DONE] = batch.number
-        self._sock.send(b".")
+        os.write(self._fd, b".")
 
     def _must_recycle(self) -> bool:
         if 0 < self._settings.tasks_max <= self._tasks:
@@ -232,15 +256,17 @@ class Worker:
 
     def _start_batch(self, batch: Batch) -> WorkDirectory:
         self._number = batch.number
-        signal.signal(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
+        procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
-            self._words[STARTED_NS] = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            self._words[STARTED_NS] = boot_ns()
             self._words[POSITION] = batch.number << 32 | batch.start
             self._work_dir = WorkDirectory(self._settings.work_dir, batch.spec.directory)
-            apply_limits(batch.spec.limits, self._settings.cgroup)
+            if batch.spec.limits != _UNLIMITED:
+                apply_limits(batch.spec.limits, self._settings.cgroup)
         self._meter.begin()
-        os.environ |= batch.variables
+        for name, value in batch.variables.items():
+            _set_variable(name.encode(), value.encode())
         return self._work_dir
 
     def _collect_files(self, work_dir: WorkDirectory, batch: Batch, index: int, end: End) -> End:
@@ -288,7 +314,9 @@ class Worker:
             function, arguments = self._functions.find(batch, index)
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             value = function(*arguments)
-            result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
+            result: Result = value
+            if len(value) > RESULT_INLINE_BYTES_MAX:
+                result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
             return End(result, (time.monotonic_ns() - started_ns) // 1_000)
         except (CannotRun, ResultTooLarge) as error:
             return End(None, 0, cut(str(error)), final=True)

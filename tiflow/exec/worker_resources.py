@@ -18,8 +18,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 def resident_bytes() -> int:
     """Return the resident memory of this process."""
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * _PAGE_BYTES
+    return int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
 
 
 def apply_limits(limits: Limits, cgroup: str) -> None:
@@ -107,8 +106,12 @@ class Meter:
     def begin(self) -> None:
         """Start the measurement of a batch."""
         self._cpu_us = self._cpu()
-        with contextlib.suppress(OSError), open("/proc/self/clear_refs", "w") as file:
-            file.write("5")  # resets the peak of resident memory; see proc(5)
+        with contextlib.suppress(OSError):
+            fd = os.open("/proc/self/clear_refs", os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                os.write(fd, b"5")  # resets the peak of resident memory; see proc(5)
+            finally:
+                os.close(fd)
 
     def read(self) -> tuple[int, int]:
         """Return the CPU time (us) since the last call, and the peak memory (bytes) since `begin`."""

@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import mmap
 import os
+import select
 import socket
 from collections.abc import Callable, Collection
 from typing import TypeAlias
@@ -25,7 +26,9 @@ from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.worker import Settings
 from tiflow.spec.model import Call, Limits, Python
 
-REFILL_S = 0.01  #: delay between starting a batch and forking clean processes, which would slow down short tasks
+REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
+#: While jobs come less than RUSH_S apart, there are RUSH_EXTRA more clean processes: a new one is not ready in time.
+RUSH_S, RUSH_EXTRA = 0.03, 2
 WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can alternate in a slot
 FIXED_SIZE = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL  #: seals of the shared memory
 IDLE_S_MAX = 600.0  #: idle time after which a process is killed, in case the leader's `Ended` message was lost
@@ -51,7 +54,7 @@ class WorkerProcess:
         self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
         self.idle_since_s = 0.0
         self._on_ends = on_ends
-        self._read = 0  #: size of the Ends that were read, in bytes
+        self._read = 0  #: value of FILLED up to which the Ends were read
         self._ends = 0  #: number of these Ends
         self._damaged = False  #: whether a task has overwritten the shared memory
         self._data_dir = settings.data_dir
@@ -70,11 +73,13 @@ class WorkerProcess:
         loop = asyncio.get_running_loop()
         loop.add_reader(self.sock, self._on_notification)
         self._pipes: list[int] = []
+        self._poll = select.poll()
         self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
         for number in range(len(streams.NAMES)):
             read_end, write_end = os.pipe2(os.O_CLOEXEC)
             os.set_blocking(read_end, False)
             self._pipes.append(read_end)
+            self._poll.register(read_end, select.POLLIN)
             self.child_fds.append(write_end)
             loop.add_reader(read_end, self._copy, number)
 
@@ -223,8 +228,9 @@ class WorkerProcess:
 
     def _read_pipes(self) -> None:
         """Read the available output, at most the capacity of the pipes: a child process may still write."""
+        ready = [fd for fd, events in self._poll.poll(0) if events & select.POLLIN]
         for number, fd in enumerate(self._pipes):
-            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) if fd in ready else 0
             while left > 0 and (size := self._copy(number)):
                 left -= size
 
@@ -279,6 +285,8 @@ class Workers:
         self._idle: list[WorkerProcess] = []  #: least recently used first
         self._ending: dict[str, WorkerProcess] = {}  #: processes that are being killed, by token
         self._forked = 0
+        self._last_job = 0, float("-inf")  #: uid of the last job that got a clean process, and the time
+        self._clean_wanted = slots
         self._refilling: asyncio.TimerHandle | None = None
         self._sweeping: asyncio.TimerHandle | None = None
         guardian.set_up_workers(to_builtins(settings))
@@ -292,21 +300,33 @@ class Workers:
         else:
             found = self._clean.pop(0) if self._clean else self._fork()
             found.key = key
+            self._count_job(key[0])
         self.busy[run.slot] = found
         found.start(run, variables)
         self.refill()
 
+    def _count_job(self, uid: int) -> None:
+        if uid != self._last_job[0]:
+            now_s = asyncio.get_running_loop().time()
+            in_a_rush = now_s - self._last_job[1] < RUSH_S and not self._settings.preload  # which may be large
+            self._clean_wanted = self._slots + RUSH_EXTRA * in_a_rush
+            self._last_job = uid, now_s
+
     def refill(self) -> None:
         """Schedule forks, so that there is a clean process for each slot, and kill superfluous idle ones."""
-        if self._refilling is None and len(self._clean) < self._slots:
+        if self._refilling is None and (len(self._clean) < self._clean_wanted or self._has_too_many):
             self._refilling = asyncio.get_running_loop().call_later(REFILL_S, self._refill)
+
+    @property
+    def _has_too_many(self) -> bool:
+        busy = min(len(self.busy), self._slots)  # there are more batches than slots while tasks are blocked
+        return len(self._idle) + busy > WORKERS_PER_SLOT * self._slots
 
     def _refill(self) -> None:
         self._refilling = None
-        busy = min(len(self.busy), self._slots)  # there are more batches than slots while tasks are blocked
-        while self._idle and len(self._idle) + busy > WORKERS_PER_SLOT * self._slots:
+        while self._has_too_many:
             self._kill(self._idle.pop(0))
-        while len(self._clean) < self._slots:
+        while len(self._clean) < self._clean_wanted:
             self._clean.append(self._fork())
 
     def _fork(self) -> WorkerProcess:
@@ -395,5 +415,5 @@ class Workers:
 
 def _key(assignment: Assignment) -> Key:
     work = assignment.spec.work
-    assert isinstance(work, Python | Call)
+    assert type(work) is Python or type(work) is Call
     return assignment.job_uid, work.path, assignment.spec.limits, assignment.spec.directory

@@ -22,6 +22,7 @@ from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 
 INTERVAL_S = 2.0
+FOLLOWER_INTERVAL_S = 10.0  #: a follower decides nothing by its clock, and compares at once when it is elected
 ANSWER_S = 1.0
 RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
 DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
@@ -65,6 +66,7 @@ class Clocks:
         self._others = others
         self._channels = channels
         self._readings: dict[str, _Reading] = {}
+        self._corrected: tuple[int, int] | None = None  #: cache of `now_ms`, until the next reading
         self._compared_term = -1  #: the term in which the last comparison began
         self._differing: set[str] = set()
         self._resign_at_s = 0.0  #: monotonic time of the next attempt, after no master has taken over
@@ -73,7 +75,10 @@ class Clocks:
 
     def now_ms(self) -> int:
         own_ms = self.own.now_ms()
-        return own_ms + self._correction_ms(own_ms)
+        step = round(own_ms / 100 - time.monotonic() * 10)  # changes when this clock is set, by 100 ms or more
+        if self._corrected is None or self._corrected[0] != step:
+            self._corrected = step, self._correction_ms(own_ms)
+        return own_ms + self._corrected[1]
 
     def is_trusted(self) -> bool:
         """Whether this master's clock was compared in this term, and the majority does not contradict it. If no
@@ -95,14 +100,18 @@ class Clocks:
             self._due.clear()
             await self.compare()
             with suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_S):
+                async with asyncio.timeout(self._interval_s()):
                     await self._due.wait()
+
+    def _interval_s(self) -> float:
+        is_settled = len(self._readings) == len(self._others) and not self._differing
+        return FOLLOWER_INTERVAL_S if is_settled and not self._raft.is_leader else INTERVAL_S
 
     async def compare(self) -> None:
         """Read all clocks, and give up the leadership if this one is wrong."""
         term = self._raft.term
         answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
-        self._compared_term = term
+        self._compared_term, self._corrected = term, None
         self._log_changes()
         if self._raft.is_leader:
             await self._resign_if_wrong(answered)

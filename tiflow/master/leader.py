@@ -21,6 +21,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
+from tiflow.eventloop import Wakeup
 from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.archive import Archive
 from tiflow.master.clients import Clients
@@ -34,10 +35,12 @@ from tiflow.master.orders import Orders, interruption
 from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
-from tiflow.master.session import Session, key_of, revoked_tasks
+from tiflow.master.session import Session, revoked_tasks
 from tiflow.master.waits import Waits
+from tiflow.master.watchers import Watchers
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api import Task
 from tiflow.rpc.channels import Channels
 from tiflow.sched.admission import LIMITS
 from tiflow.sched.commands import (
@@ -62,7 +65,7 @@ WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
 MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
-SILENT_S = 3.0  #: an executor without a heartbeat for so long may be dead, although its lease has not expired
+SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
@@ -105,7 +108,10 @@ class Leader:
         self._leases = Leases(ttl_s)
         self.clients = Clients(asyncio.get_running_loop().time)
         self.waits = Waits(raft.cluster_id, asyncio.get_running_loop().time)
-        self._wake = asyncio.Event()
+        self.watchers = Watchers()
+        self.wall_ms = proposer.wall_ms
+        self._wake = Wakeup()
+        self._tasks_wait = asyncio.Event()
         self._paused = paused
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._faults = Faults(proposer)
@@ -163,7 +169,6 @@ class Leader:
     async def _schedule(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            self._wake.clear()
             state = self._machine.state
             now_ms = self._proposer.now_ms()
             expired = [
@@ -219,11 +224,7 @@ class Leader:
             waits.append(fire_ms / 1_000)
         if (delay_ms := self._placement_delay_ms(now_ms)) > 0:
             waits.append(delay_ms / 1_000)
-        try:
-            async with asyncio.timeout(max(min(waits), WAIT_MIN_S)):
-                await self._wake.wait()
-        except TimeoutError:
-            pass
+        await self._wake.wait(max(min(waits), WAIT_MIN_S))
 
     def _placement_delay_ms(self, now_ms: int) -> int:
         """Return how long placement must still wait: executors of the lost cluster may still run the restored
@@ -268,12 +269,20 @@ class Leader:
 
     # ---- tasks that wait for other jobs
 
+    def record_wait(self, task: Task, job_uid: int) -> None:
+        """See `Waits.record_wait`."""
+        self._tasks_wait.set()
+        self.waits.record_wait(self._machine.state, task, job_uid)
+
     async def _block_tasks(self) -> None:
         """Block tasks while they wait, so that they hold no slot."""
         while True:
+            if not (self.waits or self._machine.state.tasks_blocked):
+                self._tasks_wait.clear()
+                await self._tasks_wait.wait()
             await asyncio.sleep(BLOCK_INTERVAL_S)
             state = self._machine.state
-            if not (self.waits or state.tasks_blocked) or not (changes := self.waits.changes(state)):
+            if not (changes := self.waits.changes(state)):
                 continue
             executors = {row.executor: None for one in changes if (row := state.placements.get(one.placement))}
             try:
@@ -323,7 +332,7 @@ class Leader:
         if (old := self.sessions.pop(hello.uid, None)) is not None:
             old.close()
         session = Session(executor.uid, executor.incarnation, self.term, executor.name)
-        session.draining, session.relay = hello.draining, relay
+        session.draining, session.relay, session.merges = hello.draining, relay, hello.reads_more
         self.sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
         origin = {"caller": caller} | ({"relay": relay} if relay else {})
@@ -450,12 +459,6 @@ class Leader:
         for session in self.sessions.values():
             self._send_deleted(session, [uid])
 
-    def groups_dropped(self, uid: int, groups: list[str]) -> None:
-        """Tell executors to remove the data of some groups. An executor that misses the message keeps it until the
-        job is deleted."""
-        for session in self.sessions.values():
-            session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=[uid], groups=groups)))
-
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
         for start in range(0, len(uids), KEPT_AT_ONCE):
             try:
@@ -499,9 +502,8 @@ class Leader:
             session.executor_uid, session.incarnation, tuple(task_event(event) for event in events.events)
         )
         self.members.record_ends(command.events)
-        for event in events.events:
-            if event.run_us and event.stop > event.start and (p := state.placements.get(event.placement)):
-                self.placing.times.record(key_of(state, p.uid, p.group), event.stop - event.start, event.run_us)
+        self.watchers.offer(state, command)
+        self.placing.times.record(state, events.events)
         await session.can_propose.wait()
         try:
             self.placing.place_next(command)
@@ -512,7 +514,8 @@ class Leader:
         except Rejected as error:
             # acknowledge the batch, or the executor would resend it forever
             log.error("events_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
-        session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)))
+        has_tasks = session.executor_uid in self._machine.state.on_executor  # then it has more to report
+        session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)), urgent=has_tasks)
         self.wake()
 
     def _uid_of(self, event: TaskEvent) -> int:

@@ -303,7 +303,7 @@ class _Master:
             host, port = listener.getsockname()[:2]
             yield f"{host}:{port}"
         finally:
-            server.should_exit = True
+            server.stop()
             await asyncio.gather(serving, return_exceptions=True)
 
     def _metadata_state(self) -> dict[str, Any]:

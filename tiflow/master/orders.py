@@ -1,5 +1,6 @@
 """Messages that tell executors which tasks to run, which to stop, and which hold no slot."""
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any
 
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 from tiflow.framework.port import DRAINED, PAUSED, UPDATED
 from tiflow.master.faults import Faults
 from tiflow.master.session import Session, revoked_tasks
+from tiflow.master.task_times import is_small
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.duties import recalled
@@ -20,6 +22,7 @@ from tiflow.sched.tasks import blocked_tasks
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP
 
+DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
 #: maximum size of a message, unless one assignment is larger; gRPC's limit is 16 MiB
 ASSIGNMENTS_BYTES = 4 << 20
@@ -45,6 +48,7 @@ class Orders:
         self._faults = faults
         self._spawn = spawn
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
+        self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
         self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
         self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
         self._interrupted: set[int] = set()  #: ids of placements that were revoked because of `interruption`
@@ -80,7 +84,21 @@ class Orders:
             for session in self._sessions.values():
                 if ended := session.jobs & uids:
                     session.jobs -= ended
-                    session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=sorted(ended))))
+                    session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=sorted(ended))), urgent=False)
+
+    def drop_groups(self, uid: int, groups: list[str]) -> None:
+        """Tell executors soon to remove the data of some groups. An executor that misses the message keeps it until
+        the job is deleted."""
+        if not self._dropped:
+            self._spawn(self._send_dropped())
+        self._dropped.setdefault(uid, []).extend(groups)
+
+    async def _send_dropped(self) -> None:
+        await asyncio.sleep(DROP_DELAY_S)
+        dropped, self._dropped = self._dropped, {}
+        for uid, groups in dropped.items():
+            for session in self._sessions.values():
+                session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=[uid], groups=groups)))
 
     def revoke(self, now_ms: int) -> None:
         """Tell executors which tasks to stop. Call this only when all earlier placements have been dispatched:
@@ -180,6 +198,8 @@ def assignment(state: State, placement: Placement) -> pb.Assignment:
         stop=placement.stop,
         attempt=placement.attempt,
     )
+    if placement.attempt == 1 and is_small(spec):
+        message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.items:
         message.items = items_slice(spec.items, placement.start, placement.stop)
     if placement.left != full:

@@ -12,7 +12,8 @@ from tiflow.errors import TiflowError
 from tiflow.master.faults import Faults
 from tiflow.master.orders import Orders
 from tiflow.master.proposer import Proposer
-from tiflow.master.session import Session, TaskTimes, key_of
+from tiflow.master.session import Session
+from tiflow.master.task_times import TaskTimes
 from tiflow.sched.commands import PlaceTasks, TaskEvents
 from tiflow.sched.explain import explain
 from tiflow.sched.machine import Machine
@@ -68,9 +69,7 @@ class Placing:
         return {uid: room for uid, room in able.items() if not state.excluded_ms(executors[uid], now_ms)} or able
 
     def _backlog(self, uid: int, group: str) -> int:
-        return self.times.backlog(
-            key_of(self._machine.state, uid, group), self._machine.state.limits.backlog_per_slot_max
-        )
+        return self.times.backlog(self._machine.state, uid, group)
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
@@ -84,7 +83,7 @@ class Placing:
         """Place all tasks that can be placed now. Return whether to plan again immediately."""
         async with self._lock:
             self._orders.revoke(now_ms)
-            if self._is_paused():
+            if not self._machine.state.waiting or self._is_paused():
                 return False
             return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._looks.cut
 
@@ -131,7 +130,7 @@ class Placing:
         Args:
             job: The job that is being submitted (uid 0), or to which the groups are added; None: do nothing.
         """
-        if job is None:
+        if job is None or self._machine.state.waiting:
             return
 
         def first() -> PlaceTasks:

@@ -58,6 +58,7 @@ class Proposer:
         self._queue_bytes = 0
         self._backpressure = False  #: whether Raft has just refused an entry
         self._in_flight = 0
+        self._starting = False  #: whether an entry is about to take the queued commands
         self._tasks: set[asyncio.Task[None]] = set()
         self._time: LogTime | None = None
 
@@ -119,9 +120,10 @@ class Proposer:
         return await future
 
     def _start_entry(self) -> None:
-        if self._backpressure or not self._queue or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
+        if self._backpressure or self._starting or not self._queue or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
             return
         self._in_flight += 1
+        self._starting = True
         task = asyncio.create_task(self._propose_entry())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -142,6 +144,8 @@ class Proposer:
         # this task runs after all callers of the current loop iteration have queued their commands, which then share
         # the entry
         batch = self._next_batch()
+        self._starting = False
+        self._start_entry()  # for the commands that did not fit
         try:
             if batch:
                 try:

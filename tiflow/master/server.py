@@ -16,7 +16,7 @@ from tiflow.master.service import Service
 from tiflow.rpc import channel, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.rpc.api import METHODS, SERVICE
+from tiflow.rpc.api import METHODS, SERVICE, path
 from tiflow.rpc.callers import Callers, was_forwarded
 
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
@@ -34,11 +34,15 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     def __init__(self, api: Api, callers: Callers) -> None:
         self._api = api
         self._callers = callers
+        self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
 
     def service(self, call: Any) -> Any:
+        if (handler := self._handlers.get(call.method)) is not None:
+            return handler
         service, _, name = call.method.removeprefix("/").partition("/")
-        if service != SERVICE:
-            return None
+        return self._handler(name) if service == SERVICE else None
+
+    def _handler(self, name: str) -> Any:
         kind = METHODS.get(name)
 
         async def answer(data: bytes, context: Any) -> bytes:
@@ -52,11 +56,11 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             except TiflowError as error:
                 await status.abort(context, error)
 
-        async def answers(data: bytes, context: Any) -> AsyncIterator[bytes]:
+        async def answers(data: bytes, context: Any) -> None:
             assert kind is not None
             try:
                 async for part in self._api.answers(kind, data, self._caller(context)):
-                    yield part
+                    await context.write(part)
             except TiflowError as error:
                 await status.abort(context, error)
 

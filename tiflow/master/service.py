@@ -17,7 +17,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.views import archived_info, check_task, first_error, item_texts, job_info, task_ranges
-from tiflow.master.watch import watch_job, watch_rows
+from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -91,7 +91,9 @@ class Service(StateReader):
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.clients.begin(job)
-        leader.wake()
+        spec = command.spec
+        if self.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
+            leader.wake()
         return self.submitted_info(job)
 
     def submitted_info(self, job: Job | Pruned) -> JobInfo:
@@ -202,8 +204,8 @@ class Service(StateReader):
         return JobStory(tuple(TaskStep(*astuple(step)) for step in steps), story.omitted)
 
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
-        watch = watch_rows if request.rows_only else watch_job
-        async for update in watch(self, request.id, request.uid, request.from_row):
+        self._record_wait(request.waiter, request.uid)
+        async for update in Watch(self, request).updates():
             self._record_wait(request.waiter, update.job.uid)
             yield update
 
@@ -331,7 +333,7 @@ class Service(StateReader):
         """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
         tasks wait."""
         if task is not None and job_uid in self.state.job_ids:
-            self.leader.waits.record_wait(self.state, task, job_uid)
+            self.leader.record_wait(task, job_uid)
 
     def samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
@@ -349,8 +351,9 @@ class Service(StateReader):
         job = await self._proposer.propose(command)
         leader.clients.renew(uid)
         if gone := [name for name in drop if (uid, name) not in self.state.groups]:
-            leader.groups_dropped(uid, gone)
-        leader.wake()
+            leader.orders.drop_groups(uid, gone)
+        if self.state.waiting:
+            leader.wake()
         return self._pool_info(job, tuple(name for name in drop if (uid, name) in self.state.groups))
 
     async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:

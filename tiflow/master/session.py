@@ -2,24 +2,20 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from typing import TypeAlias
 
 import structlog
 
 from tiflow.clock import OFFSET_MS_MAX
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Placement
-from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
-from tiflow.spec.model import ERROR_CHARS_MAX, Call
-
-Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pickled functions
+from tiflow.spec.model import ERROR_CHARS_MAX
 
 OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
-TASK_US_WEIGHT = 0.3  #: weight of the newest batch in the moving average of task times
-BACKLOG_US = 100_000  #: work in the backlog of each slot, so that no slot idles during a round trip, in microseconds
+DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
+MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
 
 log = structlog.get_logger()
 
@@ -38,6 +34,7 @@ class Session:
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.relay = ""  #: name of the master that relays the session; "": none
+        self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.jobs: set[int] = set()  #: uids of unfinished jobs whose tasks were sent to this executor
@@ -45,6 +42,7 @@ class Session:
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
         self._outbox: list[pb.LeaderMessage] = []
         self._unsent_bytes = 0
+        self._delay: asyncio.TimerHandle | None = None
         self._warn_at_s = float("-inf")
         self._ready = asyncio.Event()
         self.can_propose = asyncio.Event()  #: cleared while a batch of events waits for free disk space
@@ -71,7 +69,7 @@ class Session:
         before, self._mismatched = self._mismatched, set(placed) ^ set(held)
         return before.isdisjoint(self._mismatched)
 
-    def send(self, message: pb.LeaderMessage) -> None:
+    def send(self, message: pb.LeaderMessage, *, urgent: bool = True) -> None:
         """Queue a message. If the queue is full, close the session: the executor reconnects and receives its complete
         state."""
         if self.closed:
@@ -83,7 +81,10 @@ class Session:
             return
         self._outbox.append(message)
         self._unsent_bytes += message.ByteSize()
-        self._ready.set()
+        if urgent or not self.merges:
+            self._ready.set()
+        elif self._delay is None:
+            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self._ready.set)
 
     def close(self, last: pb.LeaderMessage | None = None) -> None:
         """End the stream after all queued messages and `last`."""
@@ -98,10 +99,19 @@ class Session:
         while True:
             await self._ready.wait()
             self._ready.clear()
-            batch, self._outbox = self._outbox, []
-            for message in batch:
-                yield message
-                self._unsent_bytes -= message.ByteSize()
+            if self._delay is not None:
+                self._delay.cancel()
+                self._delay = None
+            batch, self._outbox, size = self._outbox, [], self._unsent_bytes
+            # each write to a gRPC stream costs both sides more than most messages do
+            if self.merges and len(batch) > 1 and size <= MERGED_BYTES_MAX and not batch[0].HasField("welcome"):
+                batch[0].more.extend(batch[1:])
+                yield batch[0]
+                self._unsent_bytes -= size
+            else:
+                for message in batch:
+                    yield message
+                    self._unsent_bytes -= message.ByteSize()
             if self.closed and not self._outbox:
                 return
 
@@ -110,41 +120,3 @@ def revoked_tasks(placement: Placement) -> pb.RevokedTasks:
     """Return the message that lists the revoked tasks of a placement."""
     ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(placement.revoked, placement.start)]
     return pb.RevokedTasks(placement=placement.id, ranges=ranges)
-
-
-def key_of(state: State, uid: int, group: str) -> Key:
-    """Return the key under which task times are measured: the group, or the function of a call in a pool."""
-    found = state.groups.get((uid, group))
-    if found is None or found.spec is None or not isinstance(found.spec.work, Call):
-        return uid, group
-    return uid, found.spec.work.functions
-
-
-class TaskTimes:
-    """Average run times of tasks, as measured by executors. They determine the size of backlogs; a group without
-    measurements gets no backlog."""
-
-    def __init__(self) -> None:
-        self._mean_us: dict[Key, float] = {}  #: ordered by the time of the last measurement
-
-    def record(self, key: Key, tasks: int, run_us: int) -> None:
-        each = run_us / tasks
-        old = self._mean_us.pop(key, None)
-        # adapt quickly to slow batches and slowly to fast ones: large backlogs withhold tasks from idle executors
-        weight = 1.0 if old is None or each > old else TASK_US_WEIGHT
-        self._mean_us[key] = each if old is None else old + (each - old) * weight
-
-    def backlog(self, key: Key, per_slot_max: int) -> int:
-        """Return how many tasks of the group each slot may hold in addition to the running one."""
-        mean_us = self._mean_us.get(key)
-        if mean_us is None:
-            return 0
-        tasks = min(per_slot_max, int(BACKLOG_US / max(mean_us, 1.0)))
-        # round down to a power of two, so that groups of similar speed share their candidates in a plan
-        return 1 << tasks.bit_length() - 1 if tasks else 0
-
-    def prune(self, state: State) -> None:
-        """Drop the times of deleted groups once there are too many."""
-        if len(self._mean_us) > 2 * len(state.groups) + 100:
-            living = [key for key in self._mean_us if key in state.groups or key[0] in state.job_ids]
-            self._mean_us = {key: self._mean_us[key] for key in living[-len(state.groups) - 50 :]}

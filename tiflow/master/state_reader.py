@@ -1,11 +1,9 @@
 """The base class of a master's services: access to the leader, its current state, and jobs wherever they are kept."""
 
-import asyncio
-
 from tiflow.errors import InvalidArgument, NotFound, NotLeader
 from tiflow.master.archive import Archive
 from tiflow.master.leader import Leader
-from tiflow.raft.node import RaftNode
+from tiflow.raft.node import RaftNode, ReadStart
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
@@ -24,19 +22,18 @@ class StateReader:
         self._leader: Leader | None = None
         self.archive: Archive | None = None
         self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
-        self._changed = asyncio.Event()
         raft.on_applied(self._on_applied)
 
     def set_leader(self, leader: Leader | None, archive: Archive | None = None) -> None:
+        if self._leader is not None:
+            self._leader.watchers.end_term()
         self._leader, self.archive = leader, archive
         self._on_applied()
 
     def _on_applied(self) -> None:
         if self._leader is not None:
             self._leader.members.notify()
-        # wake up the current waiters; later ones wait for the next change
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
+            self._leader.watchers.notify()
 
     @property
     def leader(self) -> Leader:
@@ -52,20 +49,19 @@ class StateReader:
         """The state as this master has applied it. It may be stale; see `read`."""
         return self._machine.state
 
-    @property
-    def changed(self) -> asyncio.Event:
-        """An event that is set when an entry has been applied or the leader has changed."""
-        return self._changed
-
     def executor_clocks_ms(self) -> dict[str, int]:
         """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
         sessions = self._leader.sessions if self._leader is not None else {}
         return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
 
-    async def read(self) -> State:
-        """Return a state that is no older than the call. Raises NotLeader, Unavailable."""
+    def begin_read(self) -> ReadStart:
+        """See `RaftNode.begin_read`."""
+        return self._raft.begin_read()
+
+    async def read(self, start: ReadStart | None = None) -> State:
+        """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
         _ = self.leader
-        await self._raft.barrier()
+        await self._raft.barrier(start)
         return self._machine.state
 
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:

@@ -82,9 +82,11 @@ def archived_info(row: JobRow) -> JobInfo:
 
 def newly_placed(groups: Iterable[Group], sent: dict[str, int]) -> tuple[Placed, ...]:
     """Return the cursors that have changed since they were last `sent`, and update `sent`."""
-    new = {group.name: group.cursor for group in groups if group.cursor and sent.get(group.name) != group.cursor}
-    sent.update(new)
-    return tuple(Placed(name, cursor) for name, cursor in new.items())
+    cursors = {group.name: group.cursor for group in groups if group.cursor}
+    new = tuple(Placed(name, cursor) for name, cursor in cursors.items() if sent.get(name) != cursor)
+    sent.clear()  # forgets the groups that were dropped
+    sent.update(cursors)
+    return new
 
 
 def new_executors(state: State, uid: int, sent: set[str]) -> tuple[str, ...]:

@@ -71,6 +71,7 @@ class Core(Replication):
         self._timing = timing
         self._limits = limits
         self._wake = wake
+        self.peers = {str(other.id): other for other in others}
 
         self._commit_known = 1
         self._proposals: deque[tuple[bytes, Answer]] = deque()
@@ -89,7 +90,6 @@ class Core(Replication):
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
         self._bytes_since_snapshot = 0
         self.applied_count = 0  #: number of entries applied since the start
-        self.peers = {str(other.id): other for other in others}
 
         conf = SyncObjConf(
             autoTick=False,
@@ -133,9 +133,19 @@ class Core(Replication):
         return len(self._proposals) + len(self._waiting)
 
     @property
-    def election_deadline(self) -> float:
-        """Time on pysyncobj's clock at which this member starts an election; infinite for the leader."""
-        return float("inf") if self.state == LEADER else self._deadline
+    def next_tick_at(self) -> float:
+        """Time on pysyncobj's clock at which the leader sends its next append, or another member campaigns."""
+        return float(self._SyncObj__newAppendEntriesTime) if self.state == LEADER else self._deadline
+
+    @property
+    def has_applied_all(self) -> bool:
+        """Whether this member is the leader and has applied its whole log, so that replies change nothing."""
+        return self.state == LEADER and self.raftLastApplied == self._journal.last_index
+
+    @property
+    def following(self) -> bool:
+        """Whether this member only receives entries from a leader, so that nothing waits for its next tick."""
+        return self.state == FOLLOWER and self._SyncObj__raftLeader is not None and not self._campaign_now
 
     @property
     def busy(self) -> bool:
@@ -165,10 +175,10 @@ class Core(Replication):
         self._proposals.append((REGULAR + entry, answer))
 
     def send_round(self) -> int:
-        """Send an append to every peer and return the number of this round. Replies from a majority prove that this
+        """Send appends and return the number of this round. Replies from a majority prove that this
         member was still the leader when the round began."""
         self.round += 1
-        self._SyncObj__sendAppendEntries()
+        self._send_to_majority()
         return self.round
 
     def has_majority(self, count: int) -> bool:
@@ -273,7 +283,7 @@ class Core(Replication):
                 index += 1
                 self._journal.add(command, index, term)
                 self._waiting[index] = (term, answer)
-            self._SyncObj__sendAppendEntries()
+            self._send_to_majority()
         while self._proposals:
             self._proposals.popleft()[1](None, ProposalFailure(outcome_unknown=False))
 
@@ -287,6 +297,7 @@ class Core(Replication):
             self._failures = 0
             self._campaign_now = False
             self.rounds_answered.clear()
+            self._sent_at.clear()
 
     def _fail_proposals(self) -> None:
         waiting, self._waiting = self._waiting, {}

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 import structlog
+from google.protobuf.message import DecodeError
 
 from tiflow.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
@@ -24,33 +25,92 @@ MESSAGE_BYTES_MAX: Final = 32 << 20
 TICKET_BYTES: Final = 16
 TIMEOUT_S: Final = 1.0  #: timeout of connecting, and of the TLS handshake with the ticket
 WAITING_MAX: Final = 64  #: limit of connections that have not sent a ticket yet
-BUFFER_BYTES: Final = 1 << 20
+_LENGTH_BYTES: Final = 4
 
 
-class Connection:
-    """A direct connection to a peer. It must not be used after one of its methods has raised an exception."""
+class Connection(asyncio.Protocol):
+    """A direct connection to a peer; implements `streams.Stream`. It uses no tasks: the event loop hands received
+    batches to their callback, and `send` writes to the socket."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
+    def __init__(self) -> None:
+        self._transport: asyncio.Transport
+        self._buffer = bytearray()
+        self._on_batch: Callable[[pb.Batch], None] | None = None
+        self._changed = asyncio.Event()  # set for data that arrives before `run`, and at the end
+        self._closed = False
 
-    async def read(self) -> pb.Batch:
-        """Return the next batch. Raises EOFError at the end of the stream, ConnectionError, and DecodeError if the
-        data is not a Batch."""
-        size = int.from_bytes(await self._reader.readexactly(4), "little")
-        if size > MESSAGE_BYTES_MAX:
-            raise ConnectionError(f"a frame must have at most {MESSAGE_BYTES_MAX} bytes, got {size}")
-        return pb.Batch.FromString(await self._reader.readexactly(size))
+    async def read_ticket(self) -> bytes:
+        """Return the first bytes of the connection. Raises EOFError."""
+        while len(self._buffer) < TICKET_BYTES:
+            if self._closed:
+                raise EOFError
+            await self._read_more()
+        ticket = bytes(self._buffer[:TICKET_BYTES])
+        del self._buffer[:TICKET_BYTES]
+        return ticket
 
-    async def write(self, batch: pb.Batch) -> None:
+    async def run(self, on_batch: Callable[[pb.Batch], None]) -> None:
+        self._on_batch = on_batch
+        try:
+            self.data_received(b"")
+            while not self._closed:
+                await self._read_more()
+        finally:
+            self.close()
+
+    async def _read_more(self) -> None:
+        self._changed.clear()
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+        await self._changed.wait()
+
+    def send(self, batch: pb.Batch) -> None:
         data = batch.SerializeToString()
-        if self._writer.is_closing():  # uvloop raises RuntimeError if a closed transport is used
-            raise ConnectionError("the connection is closed")
-        self._writer.write(len(data).to_bytes(4, "little") + data)
-        await self._writer.drain()
+        self.write(len(data).to_bytes(_LENGTH_BYTES, "little") + data)
+
+    def write(self, data: bytes) -> None:
+        if not (self._closed or self._transport.is_closing()):  # uvloop would raise RuntimeError
+            self._transport.write(data)
+
+    @property
+    def unsent_bytes(self) -> int:
+        return MESSAGE_BYTES_MAX if self._closed else self._transport.get_write_buffer_size()
 
     def close(self) -> None:
-        self._writer.transport.abort()
+        if not self._closed:
+            self._transport.abort()
+            self.connection_lost(None)
+
+    # ---- asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self._transport = transport
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._closed = True
+        self._changed.set()
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        if self._on_batch is None:
+            self._transport.pause_reading()  # a caller without a ticket must not fill the memory
+            self._changed.set()
+            return
+        while len(buffer) >= _LENGTH_BYTES and not self._closed:
+            end = _LENGTH_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES], "little")
+            if end > _LENGTH_BYTES + MESSAGE_BYTES_MAX:
+                self.close()
+                return
+            if len(buffer) < end:
+                return
+            try:
+                batch = pb.Batch.FromString(bytes(memoryview(buffer)[_LENGTH_BYTES:end]))
+            except DecodeError:
+                self.close()
+                return
+            del buffer[:end]
+            self._on_batch(batch)
 
 
 async def connect(address: str, port: int, ticket: bytes, security: Security | None) -> Connection:
@@ -59,9 +119,9 @@ async def connect(address: str, port: int, ticket: bytes, security: Security | N
     host = address.rpartition(":")[0].strip("[]")
     context = None if security is None else security.context(server_side=False)
     async with asyncio.timeout(TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(host, port, limit=BUFFER_BYTES, ssl=context)
-    writer.write(ticket)
-    return Connection(reader, writer)
+        _, connection = await asyncio.get_running_loop().create_connection(Connection, host, port, ssl=context)
+    connection.write(ticket)
+    return connection
 
 
 class Listener:
@@ -103,17 +163,16 @@ class Listener:
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=BUFFER_BYTES)
-        protocol = asyncio.StreamReaderProtocol(reader)
+        protocol = Connection()
         connection: Connection | None = None
         try:
             with self._waiting.count(host, lambda: disconnect(accepted)):
                 # load the certificate for each connection, because it may have been renewed
                 context = None if self._security is None else self._security.context(server_side=True)
                 async with asyncio.timeout(TIMEOUT_S):
-                    transport, _ = await loop.connect_accepted_socket(lambda: protocol, accepted, ssl=context)
-                    connection = Connection(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
-                    ticket = await reader.readexactly(TICKET_BYTES)
+                    await loop.connect_accepted_socket(lambda: protocol, accepted, ssl=context)
+                    connection = protocol
+                    ticket = await connection.read_ticket()
             await self._admit(ticket, connection)
         except (OSError, EOFError) as error:  # a failed handshake and a timeout raise OSError
             log.debug("raft_connection_refused", throttle="raft_handshake", error=repr(error))

@@ -2,7 +2,7 @@
 
 A member keeps a reserve. When less space is free, it rejects proposals and gives up leadership, but there is still
 room for votes and for entries from a leader. Proposals that end work may use three quarters of the reserve. The
-writer thread measures the free space before each write, and the event loop reads `DiskGuard.space`.
+writer thread measures the free space before it writes, and the event loop reads `DiskGuard.space`.
 """
 
 import errno

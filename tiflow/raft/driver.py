@@ -1,7 +1,8 @@
 """The driver of a member: it opens the data directory, ticks the Raft core, runs the disk threads, and shuts down.
 
 The thread of the event loop owns all state. Messages, proposals and finished writes request a tick, and the loop runs
-at most one per iteration. Without them, the next tick runs at the next deadline, after 50 ms at most.
+at most one per iteration. Without them, the next tick runs at the next deadline, after TICK_S at most. A follower
+acknowledges entries without a tick, and applies them in batches, which takes less CPU time.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ import msgspec
 import structlog
 
 from tiflow.errors import FailedPrecondition
+from tiflow.eventloop import TIMER_STEP_S
 from tiflow.raft import copies
 from tiflow.raft.api import Security, StateMachine
 from tiflow.raft.config import RaftConfig
@@ -44,7 +46,8 @@ from tiflow.raft.writer import JournalWriter
 log = structlog.get_logger()
 T = TypeVar("T")
 
-TICK_S: Final = 0.05
+TICK_S: Final = 0.15  # longer than a heartbeat, so that idle members wake only for those
+FOLLOWER_TICK_S: Final = 0.02  # minimum interval of the ticks that messages cause in a follower
 ADDRESS_CHECK_S: Final = 5.0  # interval of `watch_address`
 ADDRESS_TIMEOUT_S: Final = 1.0  # short, because it delays the start if the address drops packets
 
@@ -69,7 +72,7 @@ class Driver:
         self._names = tuple(sorted(self._members))
         self._servicer = RaftServicer()
         self._process = copies.this_process(config.listen_address or self._members[config.name].address)
-        self._ticked_at = float("inf")
+        self._ticked_at = float("-inf")
         self._identity: Identity | None = None
         self._tick_due = False
         self._timer: asyncio.TimerHandle | None = None
@@ -93,6 +96,9 @@ class Driver:
         return self._identity.cluster_id if self._identity is not None else ""
 
     # ---- hooks, implemented by RaftNode
+
+    def _awaits_replies(self) -> bool:
+        raise NotImplementedError
 
     def _before_tick(self) -> None:
         raise NotImplementedError
@@ -349,23 +355,34 @@ class Driver:
         self._journal.flush()  # before the tick, because the leader waits for the reply
         position = self._journal.position
         if idle and not self._journal.on_disk and self._writer.quick and self._writer.wait(position):
-            self._on_durable(position)
-        self._request_tick()
+            self._mark_durable(position)
+        if not self._core.has_applied_all or self._awaits_replies():
+            self._tick_soon()
+
+    def _tick_soon(self) -> None:
+        if self._core.following and (pause := self._ticked_at + FOLLOWER_TICK_S - now_s()) > 0:
+            self._arm_timer(pause)
+        else:
+            self._request_tick()
 
     def _on_durable(self, position: int) -> None:
         if self._running:
-            self._transport.slowness.disk.add(self._journal.waiting_s())
-            self._journal.mark_durable(position)
-            self._transport.release()
+            self._mark_durable(position)
             if self._core.busy:  # committed entries can be applied now
-                self._request_tick()
+                self._tick_soon()
+
+    def _mark_durable(self, position: int) -> None:
+        self._transport.slowness.disk.add(self._journal.waiting_s())
+        self._journal.mark_durable(position)
+        self._transport.release()
 
     def _tick(self) -> None:
         self._tick_due = False
         if not self._running:
             return
         now = now_s()
-        self._transport.slowness.loop.add(now - self._ticked_at)
+        if self._ticked_at > 0:
+            self._transport.slowness.loop.add(now - self._ticked_at - TICK_S / 2)  # a part of it was planned
         self._ticked_at = now
         try:
             self._before_tick()
@@ -378,18 +395,16 @@ class Driver:
             return
         self._after_tick()
         self._save_voting_right()
-        self._arm_timer()
+        self._arm_timer(TICK_S if self._identity is None else min(TICK_S, self._core.next_tick_at - now_s()))
         if self._core.busy and self._identity is not None:
             self._request_tick()
 
-    def _arm_timer(self) -> None:
-        pause = TICK_S
-        if self._identity is not None:
-            pause = min(TICK_S, max(0.001, self._core.election_deadline - now_s()))
+    def _arm_timer(self, pause: float) -> None:
+        pause = max(pause, 0.0) + TIMER_STEP_S
         due = self._loop.time() + pause
         if self._timer is not None:
-            if self._timer_due <= due:
-                return  # its tick arms the next timer; a new one for each tick would cost more
+            if due - TICK_S / 2 <= self._timer_due <= due + TIMER_STEP_S:
+                return  # a new timer for each tick would cost more than an early tick
             self._timer.cancel()
         self._timer, self._timer_due = self._loop.call_later(pause, self._on_timer), due
 

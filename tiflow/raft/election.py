@@ -54,6 +54,8 @@ class Election(SyncObj):  # type: ignore[misc]
         return bool(self._awaited) and now < self._awaited_until
 
     def _adapt_timeouts(self) -> None:
+        if not (self._delay_s or self._raft_transport.slowness):
+            return
         connected = (name for name, peer in self.peers.items() if self.isNodeConnected(peer))
         delay_s = self._raft_transport.slowness.of_majority_s(connected, len(self.peers) + 1)
         if delay_s and not self._delay_s and self.peers:
@@ -188,5 +190,5 @@ class Election(SyncObj):  # type: ignore[misc]
         if node == self._SyncObj__raftLeader:
             # the leader has probably exited. An early election is harmless because of the pre-vote
             self._leader_contact_at = -1e9
-            delay_s = self._rng.uniform(1.0, 3.0) * self._timing.heartbeat_s
+            delay_s = self._rng.uniform(0.5, 2.5) * self._timing.heartbeat_s
             self._deadline = min(self._deadline, now_s() + delay_s)

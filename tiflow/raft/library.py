@@ -54,8 +54,11 @@ class Limits(Struct, frozen=True, kw_only=True):
 class Peer(Node):  # type: ignore[misc]
     """A member, as a node of pysyncobj. Its hash and comparison are faster than the library's."""
 
+    id = ""  # replaces the library's property, which is slower
+
     def __init__(self, name: str) -> None:
         super().__init__(name)
+        object.__setattr__(self, "id", name)
         self._hash = zlib.crc32(name.encode())  # not hash(): simulations need a reproducible order of sets
 
     def __hash__(self) -> int:

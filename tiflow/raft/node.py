@@ -29,7 +29,7 @@ from tiflow.raft.driver import Driver
 from tiflow.raft.journal import ENTRY_BYTES_MAX
 from tiflow.raft.library import CANDIDATE, LEADER, Peer, now_s
 
-__all__ = ["RaftConfig", "RaftNode"]
+__all__ = ["RaftConfig", "RaftNode", "ReadStart"]
 
 log = structlog.get_logger()
 
@@ -40,12 +40,17 @@ HANDOVER_PAUSE_S: Final = 1.0  # time without new entries, in which a follower w
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
 
 
-class _Round(Struct):
-    """A pending read round, and the barriers that wait for it."""
+class ReadStart(Struct):
+    """The read round, the term and the commit index at the start of a read."""
 
     number: int
     term: int
     read_index: int
+
+
+class _Round(ReadStart):
+    """A pending read round, and the barriers that wait for it."""
+
     waiters: list[asyncio.Future[int]]
 
 
@@ -146,13 +151,23 @@ class RaftNode(Driver):
         self._request_tick()
         return await future
 
-    async def barrier(self) -> int:
+    def begin_read(self) -> ReadStart:
+        """Note the start of a read whose `barrier` follows later. Raises NotLeader.
+
+        This sends nothing. If a majority acknowledges an entry in the meantime, the barrier needs no messages."""
+        self._check_leader()
+        self._core.round += 1
+        return ReadStart(self._core.round, self.term, int(self._core.raftCommitIndex))
+
+    async def barrier(self, start: ReadStart | None = None) -> int:
         """Wait until a read of the state machine is linearizable, and return the applied index. Raises NotLeader.
 
         On return, the state includes all entries committed before the call, and a majority has confirmed that this
-        master was still the leader after the call.
+        master was still the leader after the call. With `start`, this holds for the call of `begin_read` instead.
         """
         self._check_leader()  # allowed during a leadership transfer, because executors need it for their leases
+        if start is not None and start.term == self.term and self._round_is_over(start):
+            return int(self._core.raftLastApplied)
         future: asyncio.Future[int] = self._loop.create_future()
         self._barrier_waiting.append(future)
         self._request_tick()
@@ -255,6 +270,9 @@ class RaftNode(Driver):
 
     # ---- hooks of the driver
 
+    def _awaits_replies(self) -> bool:
+        return self._round is not None
+
     def _before_tick(self) -> None:
         was, now = self._journal.space, self._guard.space
         self._journal.space = now
@@ -347,7 +365,7 @@ class RaftNode(Driver):
             if not core.peers:
                 self._request_tick()
 
-    def _round_is_over(self, current: _Round) -> bool:
+    def _round_is_over(self, current: ReadStart) -> bool:
         answered = sum(number >= current.number for number in self._core.rounds_answered.values())
         return self._core.has_majority(1 + answered) and self._core.raftLastApplied >= current.read_index
 

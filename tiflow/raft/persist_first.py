@@ -27,7 +27,8 @@ class HeldTransport(Transport):  # type: ignore[misc]
     def send(self, node: Peer, message: Message) -> bool:
         # encode the current term, so that a leader can recognize replies that belong to another term
         encoded = encode(message, message.get("term") or self._journal.term)
-        encoded.delay_ms = round(self.slowness.own_s() * 1000)
+        if self.slowness:
+            encoded.delay_ms = round(self.slowness.own_s() * 1000)
         if message["type"] in _PERSIST_FIRST and self._journal.durable_position < self._journal.position:
             self._held.append((self._journal.position, node, encoded))
         else:

@@ -1,4 +1,11 @@
-"""Log replication: how followers handle appends, and what the leader sends."""
+"""Log replication: how followers handle appends, and what the leader sends.
+
+A commit needs only a majority. While entries follow each other quickly, the leader sends each at once to the fastest
+followers that complete a majority, and to the others in batches. A follower that is overtaken loses its
+place, so one that stops delays a commit by at most BATCH_S.
+
+Source: the "thrifty" variant in Moraru et al., "There is more consensus in egalitarian parliaments" (2013).
+"""
 
 from typing import Final
 
@@ -8,6 +15,7 @@ from tiflow.raft.election import Election
 from tiflow.raft.journal import Entry
 from tiflow.raft.library import LEADER, Fatal, Limits, Peer, now_s
 
+BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
 APPEND_ENTRIES_MAX: Final = 2048
 BACKLOG_BYTES_MAX: Final = 4 << 20  # limit of the queue for one peer; more is sent when the peer replies
 SNAPSHOT_WINDOW_BYTES: Final = 2 << 20  # limit of sent but unacknowledged data
@@ -22,6 +30,9 @@ class Replication(Election):
     def _init_replication(self) -> None:
         self._verified: int | None = None  # index up to which the current message has verified the log
         self._last_round = 0
+        self._fastest: list[Peer] = list(self.peers.values())  # by match index; of equal ones, the first to reply
+        self._sent_at: dict[str, float] = {}  # time of the last append, by name of the peer
+        self._postponed: set[str] = set()  # peers that wait for their next batch
         self.round = 0  #: number of the newest read round; part of each append
         self.rounds_answered: dict[str, int] = {}  #: newest read round that each peer has answered
         #: index and term of the last committed entry that each peer has acknowledged. No leader removes such an
@@ -127,7 +138,8 @@ class Replication(Election):
 
     def _onTick(self, timeToWait: float = 0.0) -> None:
         if self.state == LEADER:
-            self._advance_commit()
+            if self._commit_known < self._journal.last_index:
+                self._advance_commit()
             self._remember_acknowledgements()
         super()._onTick(timeToWait)
 
@@ -162,22 +174,50 @@ class Replication(Election):
         if message["success"]:
             # the library would continue after the acknowledged entries, and resend those that are in transit
             next_index[node] = max(next_index[node], sent_up_to)
+            if node is not self._fastest[0]:
+                self._fastest.sort(key=self._SyncObj__raftMatchIndex.__getitem__, reverse=True)
         answered = self.rounds_answered
         answered[node.id] = max(answered.get(node.id, 0), message["round"])
         if message["success"] or message["reset"]:
             self._snapshots.cancel(node.id)
         else:
             self._snapshots.acknowledge(node.id, message["snapshot_offset"])
-        if next_index[node] <= self._journal.last_index:
+        if next_index[node] <= self._journal.last_index and (
+            node.id not in self._postponed or not message["success"]
+        ):
             self._send_entries(node, heartbeat=False)
 
     # ---- sending
 
     def _SyncObj__sendAppendEntries(self) -> None:
         # the library's version would block during a snapshot transfer, or spin if there is no snapshot yet
-        self._SyncObj__newAppendEntriesTime = now_s() + self._timing.heartbeat_s
-        for peer in self.peers.values():
-            self._send_entries(peer, heartbeat=True)
+        now = now_s()
+        early = now - self._timing.heartbeat_s / 2  # so that the heartbeats of all peers share a tick
+        for name, peer in self.peers.items():
+            if name in self._postponed or self._sent_at.get(name, early) <= early:
+                self._send_now(peer, now)
+        self._plan_next_append()
+
+    def _send_to_majority(self) -> None:
+        """Send new entries and the number of the read round."""
+        now, needed = now_s(), (len(self.peers) + 1) // 2
+        for peer in self._fastest:
+            if needed > 0 or now >= self._sent_at[peer.id] + BATCH_S:
+                self._send_now(peer, now)
+                needed -= self.isNodeConnected(peer)
+            else:
+                self._postponed.add(peer.id)
+        self._plan_next_append()
+
+    def _send_now(self, peer: Peer, now: float) -> None:
+        self._send_entries(peer, heartbeat=True)
+        self._sent_at[peer.id] = now
+        self._postponed.discard(peer.id)
+
+    def _plan_next_append(self) -> None:
+        heartbeat_s, postponed = self._timing.heartbeat_s, self._postponed
+        times = [at + (BATCH_S if name in postponed else heartbeat_s) for name, at in self._sent_at.items()]
+        self._SyncObj__newAppendEntriesTime = min(times, default=float("inf"))
 
     def _send_entries(self, peer: Peer, *, heartbeat: bool) -> None:
         """Send missing entries to `peer` until its queue is full. With `heartbeat`, send at least one message."""

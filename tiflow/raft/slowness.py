@@ -20,20 +20,20 @@ class Delays:
 
     def __init__(self) -> None:
         self._ended_at = float("-inf")
-        self._recent: deque[tuple[float, float]] = deque()  # end and duration
+        self.recent: deque[tuple[float, float]] = deque()  # end and duration
 
     def add(self, waited_s: float) -> None:
         """Note a wait that ends now. The time that it spent in a queue behind the previous one does not count."""
         now = now_s()
         waited_s, self._ended_at = min(waited_s, now - self._ended_at), now
         if waited_s >= DELAY_MIN_S:
-            self._recent.append((now, waited_s))
+            self.recent.append((now, waited_s))
 
     def repeated_s(self) -> float:
         """Return the second longest recent delay, or 0. A single pause does not predict further ones."""
-        while self._recent and self._recent[0][0] < now_s() - WINDOW_S:
-            self._recent.popleft()
-        return sorted(duration for _, duration in self._recent)[-2] if len(self._recent) > 1 else 0.0
+        while self.recent and self.recent[0][0] < now_s() - WINDOW_S:
+            self.recent.popleft()
+        return sorted(duration for _, duration in self.recent)[-2] if len(self.recent) > 1 else 0.0
 
 
 class Slowness:
@@ -43,6 +43,10 @@ class Slowness:
         self.loop = Delays()
         self.disk = Delays()
         self._reports: dict[str, tuple[float, float]] = {}  # time and delay by name of the peer
+
+    def __bool__(self) -> bool:
+        """Whether any member may be slow."""
+        return bool(self._reports or self.loop.recent or self.disk.recent)
 
     def own_s(self) -> float:
         return min(self.loop.repeated_s() + self.disk.repeated_s(), DELAY_MAX_S)

@@ -12,6 +12,7 @@ from tiflow.raft.journal import JournalFile, Op
 
 #: time for which the event loop may block for a write; on a busy machine, a wakeup from the writer takes longer
 WAIT_S: Final = 0.002
+MEASURE_PAUSE_S: Final = 0.01  #: writes within this time share a measurement of the free space
 
 
 class JournalWriter:
@@ -36,6 +37,7 @@ class JournalWriter:
         if guard is not None:
             file.on_no_space = self._wait_for_space
         self.quick = False  #: whether the last write took less than WAIT_S
+        self._measured_at = float("-inf")
         self._position = 0  # of the last batch on disk
         self._waiter: queue.SimpleQueue[None] | None = None  # wakes the event loop while `wait` blocks
         self._lock = threading.Lock()  # protects `_position` and `_waiter`
@@ -80,8 +82,7 @@ class JournalWriter:
                     ops, position = ops + more[0], more[1]
             began = time.monotonic()
             try:
-                if self._guard is not None:
-                    self._guard.measure()
+                self._measure_space(began)
                 self._file.write(ops)
             except BaseException as error:  # noqa: BLE001  any error is fatal for the node
                 if not (self._stopping.is_set() and is_no_space(error)):
@@ -91,6 +92,11 @@ class JournalWriter:
             self._report_durable(position)
             if stopping:
                 return
+
+    def _measure_space(self, now: float) -> None:
+        if self._guard is not None and now >= self._measured_at + MEASURE_PAUSE_S:
+            self._measured_at = now
+            self._guard.measure()
 
     def _report_durable(self, position: int) -> None:
         with self._lock:

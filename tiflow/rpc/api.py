@@ -153,6 +153,7 @@ class WatchJob(Request[JobUpdate], frozen=True):
     from_row: Count = 0
     rows_only: bool = False
     waiter: Task | None = None
+    uncommitted: bool = False  #: whether small results are also sent before they are committed; needs `uid`
 
 
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):

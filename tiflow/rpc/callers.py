@@ -71,4 +71,6 @@ def _printable(text: bytes | str) -> str:
     """Remove characters that could move the cursor of a terminal or reverse the direction of text."""
     if isinstance(text, bytes):
         text = text.decode(errors="replace")
-    return "".join(char for char in text if char.isprintable()).strip()[:BY_CHARS_MAX]
+    if not text.isprintable():
+        text = "".join(char for char in text if char.isprintable())
+    return text.strip()[:BY_CHARS_MAX]

@@ -1,12 +1,14 @@
 """Calls from a client to the masters, with retries until one of them answers.
 
 All commands are idempotent, so a call with an unknown outcome is repeated. A master that is not the leader returns
-the leader's address (NotLeader), which is tried next.
+the leader's address (NotLeader), which is tried next. A follower forwards calls, which takes time, so a client that
+makes many calls looks for the leader in the background.
 """
 
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -25,6 +27,7 @@ ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves tim
 FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tried yet
 STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5
+LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
 MESSAGE_BYTES_MAX = 16 << 20
 
 OPTIONS = (
@@ -34,6 +37,7 @@ OPTIONS = (
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
     ("grpc.enable_http_proxy", 0),
+    ("SingleThreadedUnaryStream", 1),  # otherwise gRPC starts a thread for each stream
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # finds a moved pod sooner (default: 30 s)
     # Firewalls drop idle connections silently. Pings prevent that, and detect a dead connection within 9 s, which is
     # before a call fails.
@@ -77,7 +81,9 @@ class MasterChannel:
         self._metadata = ((USER, own_name().encode()),) if tls is None else None
         self._lock = threading.Lock()
         self._channels: dict[str, Any] = {}  #: address → channel
-        self.preferred = self.addresses[0]  #: address of the master that answered last
+        self.preferred = self.addresses[0]  #: address of the master that is tried first
+        self._calls = 0  #: since the last search for the leader
+        self._searched_s = float("-inf")
 
     def call(
         self,
@@ -115,14 +121,36 @@ class MasterChannel:
                         return None  # type: ignore[return-value]  # for methods without a reply
                     raise
             else:
-                self.preferred = address
+                search.succeeded(address)
+                self._count_call()
                 return api.decode_reply(kind, reply)
 
-    def stream(self, request: Callable[[], api.Request[Reply]]) -> Generator[Reply, None, None]:
+    def _count_call(self) -> None:
+        self._calls += 1
+        if self._calls >= LEADER_SEARCH_CALLS and time.monotonic() >= self._searched_s + LEADER_SEARCH_S:
+            self._calls, self._searched_s = 0, time.monotonic()
+            if len(self.addresses) > 1:
+                with suppress(RuntimeError, TiflowError):  # no thread can be started, or a certificate is unreadable
+                    channels = {address: self._channel(address) for address in (self.preferred, *self.addresses)}
+                    threading.Thread(target=self._prefer_leader, args=(channels,), daemon=True).start()
+
+    def _prefer_leader(self, channels: dict[str, Any]) -> None:
+        """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
+        for address, channel in channels.items():
+            with suppress(grpc.RpcError, TiflowError, ValueError):  # ValueError: the channel was closed
+                call = channel.unary_unary(api.path(api.RaftStatus))
+                reply = call(api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX)
+                if any(master.role == "leader" for master in api.decode_reply(api.RaftStatus, reply)):
+                    self.preferred = address
+                    return
+
+    def stream(
+        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False
+    ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it.
 
         If the stream breaks or is silent for long, it is reopened with a new `request()`. Raises the errors of
-        `call`; the timeout restarts with each message.
+        `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
         """
         search = _Search(self, self.timeout_s)
         while True:
@@ -133,15 +161,18 @@ class MasterChannel:
             try:
                 for message in call:
                     received = True
-                    self.preferred = address
+                    search.succeeded(address)
                     yield api.decode_reply(kind, message)
+                    if moves and address != self.preferred:
+                        search = _Search(self, self.timeout_s)
+                        break
+                else:
+                    return
             except grpc.RpcError as error:
                 if received:
                     search = _Search(self, self.timeout_s)
                 if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
                     search.failed(address, error)
-            else:
-                return
             finally:
                 call.cancel()
 
@@ -178,6 +209,7 @@ class _Search:
         self._timeout_s = timeout_s
         self._began = time.monotonic()
         self._queue = self._round()
+        self._first = self._queue[0]
         self._backoff_s = BACKOFF_S_MIN
         self._untried = set(master.addresses)
         self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
@@ -194,6 +226,10 @@ class _Search:
     def attempt_s(self) -> float:
         limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX
         return max(0.05, min(limit_s, self._left_s()))
+
+    def succeeded(self, address: str) -> None:
+        if address != self._first:  # otherwise a search for the leader may have found a better one
+            self._master.preferred = self._first = address
 
     def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
         """Process a failed attempt. Raise the final error, unless another attempt makes sense."""

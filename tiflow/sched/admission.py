@@ -49,7 +49,8 @@ from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length, check_fields, check_id
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
-LIMITS = ClusterLimits()  #: limits of this release; its leader writes them into the state
+#: limits of this release; its leader writes them into the state
+LIMITS = ClusterLimits(backlog_per_slot_max=4_096)
 
 _Command = TypeVar("_Command", bound=AnyCommand)
 

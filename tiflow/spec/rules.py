@@ -10,7 +10,7 @@ import re
 from functools import cache
 from typing import Annotated, Any, TypeAlias, get_args, get_origin
 
-from msgspec import Struct
+from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
 
 from tiflow.spec.field_errors import InvalidField
@@ -104,24 +104,33 @@ def check_fields(record: Record, at: str = "") -> None:
     Raises:
         InvalidField: A field breaks one of its rules, or a string is not valid text.
     """
-    for name, rules in _rules(type(record)):
+    for name, valid, rules in _rules(type(record)):
         value = getattr(record, name)
-        if value is not None:
+        if value is not valid and value is not None:
             for rule in rules:
                 rule.check(at + name, value)
 
 
 @cache
-def _rules(kind: type[Record]) -> tuple[tuple[str, tuple[Rule, ...]], ...]:
-    """Return (name, rules) for each field that has rules."""
+def _rules(kind: type[Record]) -> tuple[tuple[str, Any, tuple[Rule, ...]], ...]:
+    """Return (name, a value that needs no check, rules) for each field that has rules."""
     found = []
     for field in fields(kind):
         type_, *metadata = get_args(field.type) if get_origin(field.type) is Annotated else (field.type,)
         text = (_TEXT,) if type_ in _TEXTS else ()
         rules = (*text, *(part for part in metadata if isinstance(part, Rule)))
         if rules:
-            found.append((field.name, rules))
+            found.append((field.name, _if_valid(field.default, rules), rules))
     return tuple(found)
+
+
+def _if_valid(default: Any, rules: tuple[Rule, ...]) -> Any:
+    try:
+        for rule in rules if default not in (None, NODEFAULT) else ():
+            rule.check("", default)
+    except InvalidField:
+        return None
+    return default
 
 
 _TEXT = _Text()

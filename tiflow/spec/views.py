@@ -168,6 +168,7 @@ class JobUpdate(Struct, frozen=True):
     rows: tuple[Ended, ...] = ()
     placed: tuple[Placed, ...] = ()
     executors: tuple[str, ...] = ()  #: addresses of executors that are new to the job; only with `placed`
+    uncommitted: tuple[Ended, ...] = ()  #: successes that are not in the log yet; only on request
 
 
 class PoolInfo(Struct, frozen=True):

@@ -40,6 +40,7 @@ class WebServer(uvicorn.Server):
             )
         )
         self._limit = ConnectionLimit(connections_max)
+        self._stopping = asyncio.Event()
         self._parsing = asyncio.Lock()
         self._accepting: list[asyncio.Task[None]] = []
         self._serving: set[asyncio.Task[None]] = set()
@@ -52,6 +53,13 @@ class WebServer(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets=[])
         self._accepting = [asyncio.create_task(self._accept(listener)) for listener in sockets or ()]
+
+    async def main_loop(self) -> None:
+        """Wait for `stop`. uvicorn would wake ten times a second, for its Date header."""
+        await self._stopping.wait()
+
+    def stop(self) -> None:
+        self._stopping.set()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         await _cancel(*self._accepting)

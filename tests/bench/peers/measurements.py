@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from tests.bench.peers import processes
+from tests.bench import processes
 from tests.bench.peers.system import START_S_MAX, WORKERS, Client, System, wait_until
 from tests.bench.peers.task import Item
 

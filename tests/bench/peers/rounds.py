@@ -11,7 +11,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.bench.peers import install, processes, trial
+from tests.bench import processes
+from tests.bench.peers import install, trial
 from tests.bench.peers.catalog import CATALOG
 from tests.bench.peers.measurements import CLIENTS, MEASUREMENTS, TOO_LATE, Figures
 from tests.leftovers import remove_cgroup

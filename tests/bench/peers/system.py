@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.bench.peers import processes
+from tests.bench import processes
 from tests.bench.peers.task import Item
 from tests.ports import free_port
 

@@ -10,7 +10,7 @@ import pkgutil
 import sys
 import traceback
 
-from tests.bench.peers import processes
+from tests.bench import processes
 from tests.bench.peers.measurements import MEASUREMENTS, Figures, wait_for_workers
 
 OUTPUT = "figures.jsonl"

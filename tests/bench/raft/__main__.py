@@ -125,7 +125,7 @@ async def speed(group: Group, leader: str, etcd: Etcd | None, arguments: argpars
                 figures = await etcd.load(records=records, outstanding=outstanding, secs=arguments.secs)
                 theirs.append(figures | {"per_s": figures["per_s"] * records})
         what = "commits" if records == 1 else f"records, {records:,} a batch"
-        goal = at_most_times(1.3, "p50_ms") if outstanding == 1 else at_least(3 if records != 100 else 1)
+        goal = at_most_times(0.8, "p50_ms") if outstanding == 1 else at_least(3 if records != 100 else 1)
         etcd_median = median_of(theirs) if theirs else None
         rows.append(Row(f"{what}, {outstanding} outstanding", median_of(mine), rate, goal, etcd_median))
     for outstanding in (1, 64):

@@ -147,6 +147,7 @@ async def member(name: str, addresses: list[str], directory: str, tls: Tls | Non
         name=name,
         members=members,
         data_dir=directory,
+        direct_address="127.0.0.1:0",
         snapshot_entries=snapshot_entries,
         snapshot_bytes=16 << 20 if snapshot_entries < 10**6 else 1 << 40,
     )

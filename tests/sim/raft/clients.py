@@ -110,7 +110,12 @@ class Clients:
         assert node is not None
         one = Operation(key, next(self._moment), ("read",))
         try:
-            await node.barrier()
+            start = None
+            if key == KEYS[0]:  # a read that waits for something else first
+                start, later = node.begin_read(), member.loop.create_future()
+                member.loop.call_later(0.05, later.set_result, None)
+                await later
+            await node.barrier(start)
         except NotLeader:
             return
         one.output = member.machine.lists.get(key, ())

@@ -58,7 +58,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "candidacy-before-persist": Plant(
         (Edit(HeldTransport, "send", "in _PERSIST_FIRST", 'in _PERSIST_FIRST - {"request_vote"}'),),
         changes={"power": 0.01},
-        seeds=(2, 36, 41),
+        seeds=(29, 35),
     ),
     "ack-before-persist": Plant(
         (Edit(HeldTransport, "send", "in _PERSIST_FIRST", 'in _PERSIST_FIRST - {"next_node_idx"}'),),
@@ -112,12 +112,12 @@ PLANTS: Final[dict[str, Plant]] = {
     "commit-not-verified": Plant(
         (Edit(Replication, "_sanitize_append", 'min(message["commit_index"], verified)', 'message["commit_index"]'),),
         changes={"split": 0.01, "isolate": 0.01, "clients": 0.2, "pace_s": 0.4, "limits": _BATCHES},
-        seeds=(5, 155, 156),
+        seeds=(26,),
     ),
     "chunk-commits": Plant(
         (Edit(Replication, "_handle_append", 'message | {"commit_index": self._commit_known}', "message"),),
         changes=_SNAPSHOTS | {"chunk_bytes": 16},
-        seeds=(0, 5, 9),
+        seeds=(1, 3),
     ),
     "stale-acknowledgement": Plant(  # scripted
         (Edit(Replication, "_handle_append_reply", 'message["term"] != self.raftCurrentTerm or ', ""),)
@@ -161,7 +161,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "no-pre-vote": Plant(
         (Edit(Election, "_request_pre_votes", "if not self.peers:", "if True:"),),
         changes={"members": 3},
-        seeds=(2, 6, 7),
+        seeds=(20, 21),
     ),
     # members that lost their disk
     "no-term-floor": Plant(
@@ -222,7 +222,7 @@ PLANTS: Final[dict[str, Plant]] = {
             Edit(Core, "_restore", "self._journal.first_index > 1", "False"),
         ),
         changes=_SNAPSHOTS | {"flip": 0.01, "kill": 0.01},
-        seeds=(2, 12, 16),
+        seeds=(4, 6),
     ),
     "snapshot-not-synced": Plant(
         (Edit(_SnapshotWriter, "finish", "os.fsync(self._file.fileno())", "pass"),),
@@ -242,10 +242,15 @@ PLANTS: Final[dict[str, Plant]] = {
         changes={"isolate": 0.01, "pause": 0.01},
         seeds=(6, 12, 35),
     ),
+    "read-uses-earlier-round": Plant(
+        (Edit(RaftNode, "begin_read", "self._core.round += 1", "pass"),),
+        changes={"isolate": 0.01, "pause": 0.01},
+        seeds=(0,),
+    ),
     "paused-leader-renews": Plant(
         (Edit(RaftNode, "_round_is_over", "number >= current.number", "number > 0"),),
         changes={"pause": 0.01, "isolate": 0.01},
-        seeds=(35, 73, 106),
+        seeds=(9, 12),
     ),
     "leads-before-its-first-entry": Plant(
         (Edit(Core, "leading", " and self._leading_term == self.raftCurrentTerm", ""),),

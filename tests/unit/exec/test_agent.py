@@ -44,6 +44,18 @@ def test_starts_nothing_without_a_lease():
     assert agent.grant(2.0, now=0.5) == [Run(0, 1, assignment(1, 5), 0, 1, ())]
 
 
+def test_a_tentative_task_does_not_wait_behind_a_long_one():
+    agent = leased()
+    (run,) = agent.assign([assignment(1, 1), assignment(2, 1, tentative=True), assignment(3, 1)], now=0.0)
+    agent.tick({0: (run.number, 0, 0.0)}, now=0.01)
+    assert reports(agent) == []
+
+    agent.tick({0: (run.number, 0, 0.0)}, now=0.1)
+    agent.assign([assignment(4, 1, tentative=True)], now=0.2)
+
+    assert reports(agent) == [("started", 1, 0, 1), ("released", 2, 0, 1), ("released", 4, 0, 1)]
+
+
 def test_a_member_has_a_slot_of_its_own_and_its_return_value_is_its_result():
     agent = leased(slots=2)
     runs = agent.assign([assignment(1, 2, work=MEMBER)], now=0.0)
@@ -129,7 +141,7 @@ def test_batches_of_short_tasks_grow():
         agent.succeeded(0, run.number, [b"x"] * sizes[-1], 10 * sizes[-1], now=0.1)
         run = next(iter(agent.batch_ended(0, run.number, now=0.1)), None)
 
-    assert sizes == [1, 8, 64, 256, 183]
+    assert sizes == [1, 8, 64, 439]
     assert reports(agent) == [("succeeded", 1, 0, 512)]
 
 

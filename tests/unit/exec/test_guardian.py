@@ -49,14 +49,14 @@ def failing(error: int) -> Callable[..., int]:
     return fail
 
 
-@pytest.mark.parametrize(("op", "call"), [("worker", "fork"), ("worker", "dup"), ("command", "fork")])
+@pytest.mark.parametrize(("op", "call"), [("worker", "fork"), ("worker", "dup"), ("command", "fork_for_exec")])
 def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(monkeypatch, op, call):
     agent_end, guardian_end = socket.socketpair()
     with agent_end, guardian_end:
         guard = guardian.Guardian(guardian_end)
         guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
         files = len(os.listdir("/proc/self/fd"))
-        monkeypatch.setattr(guardian.os, call, failing(errno.EAGAIN))
+        monkeypatch.setattr(os if op == "worker" else procs, call, failing(errno.EAGAIN))
 
         order = command() | {"op": op}
         guard._handle(order, [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
@@ -75,7 +75,7 @@ def run(**order: object) -> tuple[str, bool]:
     if pid == 0:
         try:
             fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), None, None)
+            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), None, bounded=False)
         except program.CannotStart as error:
             os.write(write_end, json.dumps([str(error), error.final]).encode())
         finally:

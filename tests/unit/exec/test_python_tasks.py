@@ -274,7 +274,7 @@ async def test_worker_processes_are_recycled_after_some_tasks_and_no_task_is_los
     await leader.until(lambda: len(leader.ends()) == 1_000)
 
     assert {end.kind for end in leader.ends().values()} == {"succeeded"}
-    assert len(set(leader.results(1).values())) >= 1_000 / (50 + 256)
+    assert len(set(leader.results(1).values())) >= 1_000 / (50 + 512)
 
 
 async def test_a_worker_process_that_grew_is_recycled(start, leader, tasks):

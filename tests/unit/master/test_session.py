@@ -1,28 +1,5 @@
-from tiflow.master.session import BACKLOG_US, OUTBOX_MAX, Session, TaskTimes
+from tiflow.master.session import OUTBOX_MAX, Session
 from tiflow.rpc import tiflow_pb2 as pb
-
-
-def test_a_group_that_was_never_measured_gets_no_backlog():
-    assert TaskTimes().backlog((1, "main"), 512) == 0
-
-
-def test_the_backlog_is_about_a_tenth_of_a_second_of_work():
-    times = TaskTimes()
-    times.record((1, "main"), tasks=10, run_us=10_000)
-
-    assert BACKLOG_US // 2_000 < times.backlog((1, "main"), 512) == 64 <= BACKLOG_US // 1_000
-    times.record((2, "main"), tasks=1_000, run_us=1)
-    assert times.backlog((2, "main"), 512) == 512
-
-
-def test_a_slow_batch_counts_at_once_and_a_fast_one_slowly():
-    times = TaskTimes()
-    times.record((1, "main"), 100, 1_000)
-    times.record((1, "main"), 1, 10_000_000)
-    assert times.backlog((1, "main"), 512) == 0
-
-    times.record((1, "main"), 100, 1_000)
-    assert times.backlog((1, "main"), 512) == 0
 
 
 def test_a_difference_counts_if_it_occurs_twice_in_a_row():
@@ -56,3 +33,17 @@ async def test_an_executor_that_does_not_read_loses_its_session():
 
     assert session.closed
     assert [message async for message in session.messages()] == []
+
+
+async def test_a_message_that_is_not_urgent_is_written_with_the_next_one_or_later_alone():
+    session = Session("u1", 1, term=1)
+    session.merges = True
+    messages = session.messages()
+    session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=1)), urgent=False)
+    session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=2)))
+
+    merged = await anext(messages)
+    session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=3)), urgent=False)
+
+    assert [one.events_ack.seq for one in (merged, *merged.more)] == [1, 2]
+    assert (await anext(messages)).events_ack.seq == 3

@@ -5,6 +5,7 @@ import pytest
 from tests.unit.raft.groups import OurGroup, patch_clock
 from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.codec import BadMessage
+from tiflow.raft.replication import BATCH_S
 
 
 @pytest.fixture
@@ -115,3 +116,34 @@ def test_a_reply_about_missing_entries_is_rejected_without_other_effects(make_gr
 
     group.settle()
     assert group.history("A") == ["a"]
+
+
+def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stops(make_group):
+    group = make_group()
+    group.lead("A")
+    group.settle()
+
+    def send(text):
+        proposal = group.propose("A", text)
+        group.tick("A")
+        return proposal
+
+    group.clock.now += 2 * BATCH_S
+    send("first")
+    assert appended(group, "A", "B") == appended(group, "A", "C") == [b"first"]
+    for follower in "BC":
+        group.deliver("A", follower)
+        group.tick(follower)
+        group.deliver(follower, "A")
+    proposals = [send("x"), send("y")]
+    assert (appended(group, "A", "B"), appended(group, "A", "C")) == ([b"x", b"y"], [])
+
+    group.clock.now += 1.1 * BATCH_S  # B no longer answers
+    group.tick("A")
+    group.deliver("A", "C")
+    group.tick("C")
+    group.deliver("C", "A")
+    send("z")
+
+    assert all(proposal.committed for proposal in proposals)
+    assert appended(group, "A", "C") == [b"z"]

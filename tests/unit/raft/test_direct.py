@@ -26,40 +26,47 @@ async def listener():
 
 async def answer(ticket: bytes, connection: Connection) -> None:
     """Echo batches if the ticket is valid."""
-    while ticket == b"k" * TICKET_BYTES:
-        await connection.write(await connection.read())
+    if ticket == b"k" * TICKET_BYTES:
+        await connection.run(connection.send)
+
+
+async def echoed(port: int, batches: list[pb.Batch], ticket: bytes = b"k" * TICKET_BYTES) -> list[pb.Batch]:
+    """Send batches, and return the answers until there are as many or the connection ends."""
+    connection, received = await connect("127.0.0.1:1", port, ticket, None), []
+
+    def on_batch(batch: pb.Batch) -> None:
+        received.append(batch)
+        if len(received) == len(batches):
+            connection.close()
+
+    for batch in batches:
+        connection.send(batch)
+    await connection.run(on_batch)
+    return received
 
 
 async def test_batches_of_any_size_are_sent_and_received(listener):
-    connection = await connect("127.0.0.1:1", listener.port, b"k" * TICKET_BYTES, None)
     large = pb.Batch(messages=[pb.Message(term=7, snapshot_chunk=pb.SnapshotChunk(data=bytes(5_000_000)))])
 
-    for batch in (HELLO, pb.Batch(), large):
-        await connection.write(batch)
-        assert await connection.read() == batch
-    connection.close()
+    batches = [HELLO, pb.Batch(), large, *[HELLO] * 1_000]
+    assert await echoed(listener.port, batches) == batches
 
 
 async def test_connections_without_a_valid_ticket_are_closed_and_do_not_block_others(listener, monkeypatch):
     monkeypatch.setattr(direct, "TIMEOUT_S", 0.3)
     silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(direct.WAITING_MAX + 5)]
-    wrong = await connect("127.0.0.1:1", listener.port, b"x" * TICKET_BYTES, None)
 
-    with pytest.raises((EOFError, ConnectionError)):
-        await wrong.read()
-    wrong.close()
+    assert await echoed(listener.port, [HELLO], b"x" * TICKET_BYTES) == []
     for reader, writer in silent:
         assert await reader.read() == b""  # closed after the timeout, or not accepted
         writer.close()
-    right = await connect("127.0.0.1:1", listener.port, b"k" * TICKET_BYTES, None)
-    await right.write(HELLO)
-    assert await right.read() == HELLO
-    right.close()
+    assert await echoed(listener.port, [HELLO]) == [HELLO]
 
 
-async def test_an_oversized_frame_ends_the_connection(listener):
+@pytest.mark.parametrize("frame", [(direct.MESSAGE_BYTES_MAX + 1).to_bytes(4, "little"), b"\1\0\0\0\xff"])
+async def test_an_oversized_or_invalid_frame_ends_the_connection(listener, frame):
     reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
-    writer.write(b"k" * TICKET_BYTES + (direct.MESSAGE_BYTES_MAX + 1).to_bytes(4, "little"))
+    writer.write(b"k" * TICKET_BYTES + frame)
 
     assert await reader.read() == b""
     writer.close()

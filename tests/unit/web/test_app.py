@@ -20,7 +20,7 @@ async def test_the_server_does_not_change_signal_handlers():
                 await asyncio.sleep(0)
 
         during = [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)]
-        server.should_exit = True
+        server.stop()
         await serving
 
     assert during == before

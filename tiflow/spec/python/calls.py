@@ -18,7 +18,7 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, TypeAlias
 
 import cloudpickle
-from msgspec import Raw, json, msgpack
+from msgspec import json, msgpack
 
 from tiflow.spec.python import script, versions
 from tiflow.spec.python.encoding import PICKLED, Pickled, encode_plain
@@ -32,6 +32,9 @@ TRACEBACK_CHARS_MAX = 64 << 10
 JSON_BYTES_MAX = 1 << 20  #: size of a pickle up to which it is sent with a JSON representation
 JSON_VALUES_MAX = 1 << 20  #: number of values in such a representation
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
+_FUNCTIONS = (FunctionType, BuiltinFunctionType)
+_SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
+_decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
 _repr = reprlib.Repr()
 _repr.maxother = _repr.maxstring = _repr.maxlong = 100
 
@@ -43,7 +46,7 @@ def dumps(value: object) -> bytes:
 
 def dump_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
     """Pickle the arguments for `call`."""
-    simple = not kwargs and all(type(arg) in _SIMPLE for arg in args)
+    simple = not kwargs and _SIMPLE.issuperset(map(type, args))
     return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL) if simple else script.dumps((args, kwargs))
 
 
@@ -58,7 +61,7 @@ def goes_by_name(function: object) -> bool:
     This applies to plain functions of modules that can be imported. Methods, partials, closures and callable objects
     have a state.
     """
-    return isinstance(function, FunctionType | BuiltinFunctionType) and has_name(function)
+    return isinstance(function, _FUNCTIONS) and has_name(function)
 
 
 def has_name(function: object) -> bool:
@@ -156,9 +159,8 @@ def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) ->
 
 def value_of(encoded: bytes) -> Any:
     """Return the value of an encoded outcome, or raise its exception, with the remote traceback as the cause."""
-    succeeded, *rest = msgpack.decode(encoded, type=list[Raw])
-    if msgpack.decode(succeeded):
-        return pickle.loads(msgpack.decode(rest[0], type=memoryview))  # a memoryview avoids a copy of large values
+    if encoded[:2] == _SUCCESS:
+        return pickle.loads(_decode_success(encoded)[1])
     outcome: Outcome = msgpack.decode(encoded)
     _, pickled, description, trace = outcome
     error: BaseException = RemoteError(description)

@@ -1,7 +1,6 @@
 """Calls a user's function in a worker process."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
@@ -26,15 +25,16 @@ def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     raise TypeError(f"cannot pickle {kind.__name__!r} object: the function has `yield`; return a list of its values")
 
 
-@contextmanager
-def importing() -> Iterator[None]:
+class importing:
     """Set `is_importing` while a worker process imports a user's modules.
 
     A module that submits jobs at import time would otherwise do so again in each task, without end.
     """
-    global is_importing
-    is_importing = True
-    try:
-        yield
-    finally:
+
+    def __enter__(self) -> None:
+        global is_importing
+        is_importing = True
+
+    def __exit__(self, *error: object) -> None:
+        global is_importing
         is_importing = False

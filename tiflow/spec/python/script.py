@@ -57,6 +57,7 @@ class Main(ModuleType):
         raise AttributeError(f"module '__main__' has no attribute {name!r}") from error
 
 
+_MODULE_ATTRIBUTES = frozenset(vars(Main()))
 _OWN_MODULES = frozenset({__name__, reducers.__name__, "cloudpickle.cloudpickle"})  #: modules of the workers
 
 _current_main = b""  #: the last argument of `enter`
@@ -317,8 +318,8 @@ def begin() -> None:
     global _unloaded
     if isinstance(sys.modules["__main__"], Main):
         main = vars(sys.modules["__main__"])
-        for name, value in list(main.items()):
-            if not (name in _initial_globals or name.startswith("__") or isinstance(value, ModuleType)):
+        for name in main.keys() - _MODULE_ATTRIBUTES:
+            if not (name in _initial_globals or name.startswith("__") or isinstance(main[name], ModuleType)):
                 del main[name]
         main.update(_initial_globals)
         _complete.clear()

@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.bench.peers import processes
+from tests.bench import processes
 from tests.bench.peers.system import WORKERS, Client, System
 from tests.bench.peers.task import Item, work
 

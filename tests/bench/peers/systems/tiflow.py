@@ -5,7 +5,7 @@ from concurrent.futures import Executor, Future
 from pathlib import Path
 
 import tiflow
-from tests.bench.peers import processes
+from tests.bench import processes
 from tests.bench.peers.system import WORKERS, Client, System
 from tests.bench.peers.task import Item, work
 from tests.cluster.harness import Cluster

@@ -1,0 +1,65 @@
+"""What makes single tasks fast, checked by counts and by order instead of by time."""
+
+import operator
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.cluster.harness import Cluster, eventually
+from tiflow import ids
+
+#: the ends of tasks are not proposed while the file `hold` exists
+HOLD_COMMITS = """
+import asyncio, os
+from tiflow.master.leader import Leader
+propose = Leader._propose_events
+async def held(self, *arguments):
+    while os.path.exists({hold!r}):
+        await asyncio.sleep(0.01)
+    await propose(self, *arguments)
+Leader._propose_events = held
+"""
+
+
+def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(cluster: Cluster):
+    leader = cluster.wait_leader()
+    status = cluster.status()
+    addresses = [status[name].address for name in sorted(status, key=leader.__eq__)]
+    with tiflow.Client(addresses) as client:
+        for number in range(50):
+            assert [one.value for one in client.run_python("operator:neg", [number]).results()] == [-number]
+
+        assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
+        eventually(lambda: client.raft_status(all=False)[0].role == "leader")
+
+
+def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    generated = iter(["same", "same", "other"])
+    monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
+
+    assert [cluster.client().run_command(["true"]).id for _ in range(2)] == ["same", "other"]
+
+
+def test_a_result_arrives_before_its_commit_only_on_request(new_cluster, tmp_path: Path):
+    hold = tmp_path / "hold"
+    cluster = new_cluster(masters=1, executors=2, patches={"m1": HOLD_COMMITS.format(hold=str(hold))})
+    client = cluster.client()
+    with pytest.raises(tiflow.InvalidArgument, match="durability = 'quick': must be"):
+        client.run_command(["true"], durability="quick")
+
+    with client.executor(durability="fast") as fast, client.executor() as safe:
+        assert fast.submit(operator.neg, 1).result() == safe.submit(operator.neg, 1).result()
+        eventually(lambda: client.get(fast.id).running == 0)
+        hold.touch()
+        try:
+            committed = safe.submit(operator.neg, 2)
+            assert fast.submit(operator.neg, 3).result(30) == -3
+            assert not committed.done()
+        finally:
+            hold.unlink()
+        assert committed.result() == -2
+
+    job = client.run_python("operator:neg", range(2_000), durability="fast")
+    assert [result.value for result in job.results()] == [-number for number in range(2_000)]
+    assert sorted(result.index for result in job.results(ordered=False)) == list(range(2_000))

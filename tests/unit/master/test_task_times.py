@@ -1,0 +1,90 @@
+"""Backlogs from measured run times, and results before their commit."""
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.master.orders import assignment
+from tiflow.master.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
+from tiflow.master.watchers import Watchers
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched import commands
+from tiflow.sched.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvent, TaskEvents
+from tiflow.sched.machine import Machine
+from tiflow.spec.model import GroupSpec, JobSpec, KeptResult, Python
+
+
+class Stage:
+    def __init__(self):
+        self.machine, self.times = Machine(), TaskTimes()
+        self.state = self.machine.state
+        self.executor = self.apply(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
+
+    def apply(self, command):
+        return self.machine.apply(commands.join_commands(1, 1, [commands.encode_command(command)]))[0].value
+
+    def submit(self, count=1, function="m:f"):
+        name = f"j{self.state.revision}"
+        return self.apply(SubmitJob(JobSpec(name, (GroupSpec("g", Python(function), count),)), name, 1)).uid
+
+    def place(self, uid, count=1):
+        return self.apply(PlaceTasks((Place(uid, "g", 0, count, 1, "u1", self.executor.incarnation),)))[0]
+
+    def measure(self, placement, tasks, run_us, kind="succeeded"):
+        self.times.record(self.state, [pb.TaskEvent(placement=placement.id, stop=tasks, kind=kind, run_us=run_us)])
+
+    def events(self, *events):
+        return TaskEvents("u1", self.executor.incarnation, events)
+
+    def backlog(self, uid):
+        return self.times.backlog(self.state, uid, "g")
+
+
+@pytest.fixture
+def stage():
+    return Stage()
+
+
+def test_the_backlog_is_a_tenth_of_a_second_of_work_and_a_slow_batch_counts_at_once(stage):
+    placement = stage.place(stage.submit(100), 100)
+    assert stage.backlog(placement.uid) == 0
+
+    for tasks, run_us, backlog in ((100, 1, 512), (10, 10_000, 64), (1, 10_000_000, 0), (100, 1_000, 0)):
+        stage.measure(placement, tasks, run_us)
+        assert stage.backlog(placement.uid) == backlog
+
+
+@pytest.mark.parametrize("end", ["a long task", "a pause", "a release"])
+def test_a_job_of_one_task_has_a_backlog_while_its_function_is_short_in_other_jobs(stage, end):
+    waiting = stage.submit()
+    for _ in range(STREAK_MIN):
+        assert stage.backlog(waiting) == 0
+        stage.measure(stage.place(stage.submit()), 1, 100)
+
+    assert stage.backlog(waiting) == SMALL_BACKLOG
+    assert stage.backlog(stage.submit(function="m:other")) == stage.backlog(stage.submit(2)) == 0
+    if end == "a long task":
+        stage.measure(stage.place(stage.submit()), 1, 0, "started")
+    elif end == "a pause":
+        stage.state.now_ms += STREAK_MS + 1
+    else:
+        placement = stage.place(waiting)
+        assert assignment(stage.state, placement).tentative
+        stage.apply(stage.events(TaskEvent(placement.id, 0, 1, "released")))
+    assert stage.backlog(waiting) == 0
+
+
+def test_only_results_that_the_log_will_accept_are_passed_on_before_their_commit(stage):
+    placement, watchers = stage.place(stage.submit(2), 2), Watchers()
+    ended = TaskEvent(placement.id, 0, 1, "succeeded", msgpack.encode([b"r"]))
+    good = replace(ended, start=1, stop=2)
+    stage.apply(stage.events(ended))
+    large = msgpack.encode([KeptResult(1_000, "0" * 64)])
+    others = [ended, replace(good, kind="failed"), replace(good, stop=3), replace(good, results=large)]
+
+    with watchers.uncommitted(placement.uid) as rows:
+        watchers.offer(stage.state, stage.events(*others))
+        watchers.offer(stage.state, replace(stage.events(good), incarnation=99))
+        assert rows == []
+        watchers.offer(stage.state, stage.events(good))
+        assert [(row.start, row.results) for row in rows] == [(1, good.results)]

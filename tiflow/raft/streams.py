@@ -1,0 +1,67 @@
+"""Streams of batches between two masters: the interface, and its implementation with gRPC. See also direct.py."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from tiflow.raft import raft_pb2 as pb
+
+BATCH_BYTES_MAX: Final = 4 << 20  # waiting batches are merged up to this size
+
+
+class Stream(Protocol):
+    """One end of a stream. Batches arrive in order."""
+
+    async def run(self, on_batch: Callable[[pb.Batch], None]) -> None:
+        """Pass received batches to `on_batch` until the stream ends."""
+
+    def send(self, batch: pb.Batch) -> None:
+        """Send a batch without blocking. It is dropped if the stream has ended."""
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the batches that wait for the network."""
+
+
+class GrpcStream:
+    """A stream over `call`: the call of a client, or the context of a server."""
+
+    def __init__(self, call: Any) -> None:
+        self.unsent_bytes = 0
+        self._call = call
+        self._queue: deque[tuple[pb.Batch, int]] = deque()
+        self._queued = asyncio.Event()
+
+    async def run(self, on_batch: Callable[[pb.Batch], None]) -> None:
+        tasks = [asyncio.create_task(self._read(on_batch)), asyncio.create_task(self._write())]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def send(self, batch: pb.Batch) -> None:
+        size = batch.ByteSize()
+        self._queue.append((batch, size))
+        self.unsent_bytes += size
+        self._queued.set()
+
+    async def _read(self, on_batch: Callable[[pb.Batch], None]) -> None:
+        while isinstance(batch := await self._call.read(), pb.Batch):
+            on_batch(batch)
+
+    async def _write(self) -> None:
+        queue = self._queue
+        while True:
+            if not queue:
+                self._queued.clear()
+                await self._queued.wait()
+            batch, size = queue.popleft()
+            while queue and size < BATCH_BYTES_MAX and not queue[0][0].HasField("hello"):
+                more, more_size = queue.popleft()
+                batch.messages.extend(more.messages)
+                size += more_size
+            await self._call.write(batch)
+            self.unsent_bytes -= size
