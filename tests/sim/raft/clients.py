@@ -110,12 +110,7 @@ class Clients:
         assert node is not None
         one = Operation(key, next(self._moment), ("read",))
         try:
-            start = None
-            if key == KEYS[0]:  # a read that waits for something else first
-                start, later = node.begin_read(), member.loop.create_future()
-                member.loop.call_later(0.05, later.set_result, None)
-                await later
-            await node.barrier(start)
+            await _barrier(member, waits=key == KEYS[0])
         except NotLeader:
             return
         one.output = member.machine.lists.get(key, ())
@@ -129,8 +124,19 @@ class Clients:
         assert node is not None
         asked = self._ledger.step
         try:
-            await node.barrier()
+            await _barrier(member, waits=asked % 2 == 0)
         except NotLeader:
             return
         self._ledger.confirmed(member.name, node.term, asked)
         self.renewals += 1
+
+
+async def _barrier(member: Member, *, waits: bool) -> None:
+    """Pass a barrier. With `waits`, the read begins some time before it."""
+    node, start = member.node, None
+    assert node is not None
+    if waits:
+        start, later = node.begin_read(), member.loop.create_future()
+        member.loop.call_later(0.005, later.set_result, None)
+        await later
+    await node.barrier(start)

@@ -129,6 +129,9 @@ def test_the_follower_that_is_not_needed_gets_batches_and_replaces_one_that_stop
         return proposal
 
     group.clock.now += 2 * BATCH_S
+    group.tick("A")
+    group.deliver_all()
+    group.clock.now += 2 * BATCH_S
     send("first")
     assert appended(group, "A", "B") == appended(group, "A", "C") == [b"first"]
     for follower in "BC":
