@@ -140,7 +140,7 @@ bench-cvs: engine  ## Compare cvs with rsync: many small files, one large file
 	$(PY) -m tests.bench.bench_cvs
 
 .PHONY: bench-meta
-bench-meta: dev-setup  ## Measure checkpoints: small writes per second through the leader into a private MariaDB
+bench-meta: dev-setup  ## Measure checkpoints: writes per second to the masters, and to a private MariaDB
 	$(PY) -m tests.bench.bench_meta
 
 ##@ Maintain

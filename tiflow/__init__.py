@@ -49,6 +49,7 @@ __all__ = [
     "LogChunk",
     "MasterInfo",
     "MemberInfo",
+    "MoveInfo",
     "NotFound",
     "OutcomeUnknown",
     "PermissionDenied",

@@ -1,50 +1,47 @@
-"""Benchmark of checkpoints: small durable writes per second through the leader to a private MariaDB server.
+"""Benchmark of checkpoints: durable writes through the leader, to three masters and to a private MariaDB server."""
 
-make bench-meta                          # or: python -m tests.bench.bench_meta --puts 20000 --callers 256
-"""
-
-import argparse
 import asyncio
+import os
 import time
 from uuid import uuid4
 
 import grpc
 
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import Cluster
 from tests.mysql import new_server
 from tiflow.rpc import api
 
+#: size of a value, number of puts, of concurrent callers, and of keys
+LOADS = ((1 << 10, 1_000, 1, 1_000), (1 << 10, 10_000, 64, 5_000), (128 << 10, 1_000, 8, 50), (2 << 20, 200, 4, 20))
+
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--puts", type=int, default=20_000)
-    parser.add_argument("--callers", type=int, default=256, help="number of concurrent callers")
-    parser.add_argument("--bytes", type=int, default=100, help="size of a value")
-    options = parser.parse_args()
+    measure("masters", "")
     server = new_server(sync=True)
     try:
         server.start()
-        url = server.create_database(f"tiflow_{uuid4().hex[:12]}")
-        with Cluster(masters=3, executors=1, metadata_url=url) as cluster:
-            client = cluster.client()
-            job = client.run_command(["sleep", "600"], id="bench")
-            client.checkpoints("bench", attempt=1).put("first", b"")
-            address = cluster.addresses[cluster.wait_leader()]
-            took_s, waits_s = asyncio.run(drive(address, job.uid, options.puts, options.callers, options.bytes))
-            stored = sum(1 for _ in client.checkpoints("bench").list("k"))
-            client.cancel("bench")
-            eventually(lambda: client.get("bench").ended)
-        waits_s.sort()
-        print(
-            f"{options.puts:,} puts of {options.bytes} B by {options.callers} callers in {took_s:.2f} s: "
-            f"{options.puts / took_s:,.0f} puts/s, p50 {waits_s[len(waits_s) // 2] * 1e3:.0f} ms, "
-            f"p99 {waits_s[len(waits_s) * 99 // 100] * 1e3:.0f} ms; {stored:,} keys"
-        )
+        measure("MariaDB", server.create_database(f"tiflow_{uuid4().hex[:12]}"))
     finally:
         server.remove()
 
 
-async def drive(address: str, uid: int, puts: int, callers: int, size: int) -> tuple[float, list[float]]:
+def measure(place: str, url: str) -> None:
+    with Cluster(masters=3, executors=0, metadata_url=url) as cluster:
+        job = cluster.client().run_command(["true"], id="bench")
+        address = cluster.addresses[cluster.wait_leader()]
+        for size, puts, callers, keys in LOADS:
+            took_s, waits_s = asyncio.run(drive(address, job.uid, puts, callers, os.urandom(size), keys))
+            waits_s.sort()
+            print(
+                f"{place}: {size >> 10:>4} KiB, {callers:>2} callers: {puts / took_s:>5,.0f} puts/s, "
+                f"{puts * size / took_s / 1e6:>5.1f} MB/s, p50 {waits_s[puts // 2] * 1e3:.1f} ms, "
+                f"p99 {waits_s[puts * 99 // 100] * 1e3:.0f} ms"
+            )
+
+
+async def drive(
+    address: str, uid: int, puts: int, callers: int, value: bytes, keys: int
+) -> tuple[float, list[float]]:
     holder = api.Holder(job_id="bench", uid=uid, attempt=1)
     waits_s: list[float] = []
     numbers = iter(range(puts))
@@ -54,7 +51,7 @@ async def drive(address: str, uid: int, puts: int, callers: int, size: int) -> t
         async def caller() -> None:
             for number in numbers:
                 began_s = time.perf_counter()
-                request = api.PutCheckpoint(holder=holder, key=f"k{number % 5_000}", value=bytes(size))
+                request = api.PutCheckpoint(holder=holder, key=f"k{number % keys}", value=value)
                 await put(api.encode(request), timeout=60)
                 waits_s.append(time.perf_counter() - began_s)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.meta.conftest import State, history_of
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Unavailable
-from tiflow.master.archive import Archive
+from tiflow.master.archive import DatabaseArchive
 from tiflow.master.metadata import StateSource
 from tiflow.meta.store import Store
 from tiflow.meta.tables import METADATA, open_engine
@@ -103,7 +103,7 @@ def test_a_pruned_job_only_counts_as_deleted_if_the_database_does_not_have_it(ur
         job = cluster.submit(id)
         cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
         uids[id] = job.uid
-    archive = Archive(url, "mine", cluster.machine, None, None, term=1, retention_ms=0)  # type: ignore[arg-type]
+    archive = DatabaseArchive(url, "mine", cluster.machine, None, None, term=1, retention_ms=0)  # type: ignore[arg-type]
     asked = [*uids.values(), 10_000]
 
     def deleted() -> set[int]:
@@ -120,7 +120,7 @@ def test_a_pruned_job_only_counts_as_deleted_if_the_database_does_not_have_it(ur
     assert deleted() == {uids["deleted"], uids["noted"], 10_000}
     archive.close()
 
-    unavailable = Archive(
+    unavailable = DatabaseArchive(
         "sqlite:////no/such/directory.db", "mine", cluster.machine, None, None, term=1, retention_ms=0
     )  # type: ignore[arg-type]
     with pytest.raises(Unavailable):

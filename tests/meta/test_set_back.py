@@ -15,7 +15,7 @@ from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import place, start, submit
 from tiflow.clock import SystemClock
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.archive import Archive
+from tiflow.master.archive import DatabaseArchive
 from tiflow.master.checkpoints import CheckpointService
 from tiflow.meta.checkpoints import Checkpoints, DatabaseReverted, ForeignDatabase, Holder, Write
 from tiflow.meta.tables import METADATA, PROJECTION, open_engine
@@ -52,9 +52,9 @@ def cluster() -> Cluster:
 
 
 @asynccontextmanager
-async def leading(url: str, cluster: Cluster, term: int) -> AsyncIterator[Archive]:
+async def leading(url: str, cluster: Cluster, term: int) -> AsyncIterator[DatabaseArchive]:
     """Run the database tasks of a leader, with shorter intervals than in production."""
-    archive = Archive(url, CLUSTER, cluster.machine, None, SystemClock(), term=term, retention_ms=0)  # type: ignore[arg-type]
+    archive = DatabaseArchive(url, CLUSTER, cluster.machine, None, SystemClock(), term=term, retention_ms=0)  # type: ignore[arg-type]
     archive.projector._pause_s, archive.projector._check_interval_s = 0.005, 0.05
     tasks = [asyncio.create_task(archive.projector.run()), asyncio.create_task(archive.checkpoints.run())]
     try:

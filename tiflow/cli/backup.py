@@ -1,11 +1,15 @@
 """`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
 
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from tiflow.cli.common import print_fields, print_json, size
+from tiflow.errors import FailedPrecondition, InvalidArgument
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup
@@ -24,17 +28,73 @@ def backup(data_dir: Path, file: Path, *, as_json: bool) -> None:
     \b
     Example: tiflow raft backup data/master m0.backup
     """
-    from tiflow.raft import backup as backups
+    from tiflow.master.storage import backup_file
+
+    save(backup_file.parts_of_member(data_dir / "raft"), file, as_json)
+
+
+def save(parts: Iterable[bytes], file: Path, as_json: bool) -> None:
+    """Write a backup, and show what it contains."""
+    from tiflow.master.storage import backup_file
     from tiflow.sched.machine import Machine
 
+    with _disk_errors(file):
+        made = backup_file.save(parts, file)
     machine = Machine()
-    made = backups.read_member(data_dir / "raft", machine)
-    backups.save(made, file)
+    machine.restore(made.state)
     show_facts({"file": str(file), "size": file.stat().st_size} | facts(made, machine.state), as_json)
 
 
 @click.command()
-@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
+@click.argument("source", metavar="FILE")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def verify(source: str, *, as_json: bool) -> None:
+    """Restore a backup into a scratch directory below $TMPDIR, and compare the two.
+
+    FILE may be a URL. For the directory of scheduled backups, the newest one is checked. No cluster is needed.
+
+    \b
+    Example: tiflow cluster backup verify s3://bucket/tiflow
+    """
+    from tiflow.master.storage import backup_file
+
+    with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
+        restored, archived = backup_file.verify(file, Path(scratch))
+        found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
+    show_facts(found | {"archived_jobs": archived, "result": "ok"}, as_json)
+
+
+@contextmanager
+def _local_file(source: str) -> Iterator[Path]:
+    """Return a backup as a file on this machine. `source`: its path or URL, or those of scheduled backups."""
+    from tiflow.master.storage.scheduled_backups import Destination
+
+    with TemporaryDirectory(prefix="tiflow-backup-") as scratch:
+        try:
+            place = Destination(source)
+            path = place.path
+            if place.files.isdir(path):
+                if len({name.rpartition("-")[0] for _, name in place.backups()}) != 1:
+                    raise ValueError("it must contain scheduled backups of one cluster; name a file instead")
+                path = place.backups()[-1][1]
+            file = Path(path) if place.is_local else Path(scratch, Path(path).name)
+            if not place.is_local:
+                place.files.get_file(path, str(file))
+        except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+            raise InvalidArgument(f"{source}: cannot be read: {error}") from None
+        yield file
+
+
+@contextmanager
+def _disk_errors(path: Path | str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise FailedPrecondition(f"{path}: cannot be written ({error.strerror or error})") from None
+
+
+@click.command()
+@click.argument("files", metavar="FILE...", nargs=-1, required=True)
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -53,7 +113,7 @@ def backup(data_dir: Path, file: Path, *, as_json: bool) -> None:
 @click.option("--allow-loss", is_flag=True, help="Accept backups of a minority; the newest changes may be lost.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def restore(
-    files: tuple[Path, ...],
+    files: tuple[str, ...],
     data_dir: Path,
     advertise_addr: str,
     peers: tuple[str, ...],
@@ -67,8 +127,8 @@ def restore(
     Run this for each new master, with the same FILEs and --peers, before you start the first one.
 
     From `tiflow raft backup`: the cluster keeps its id, its executors and its metadata database. Never start the old
-    masters again. From `tiflow cluster backup`: the cluster gets a new id. Give it a new metadata database, and
-    restart the executors that should join it.
+    masters again. From `tiflow cluster backup`: the cluster gets a new id. It must not use the metadata database
+    of the old one. Restart the executors that should join it. FILE may be a URL, or a directory of backups.
 
     \b
     Example, from one master to three; the same on ip1 and ip2 with their own --advertise-addr:
@@ -76,20 +136,19 @@ def restore(
           --peers ip0:10240,ip1:10240,ip2:10240
     """
     from tiflow.config.settings import load_master
-    from tiflow.raft import backup as backups
-    from tiflow.sched.machine import Machine
+    from tiflow.master.storage import backup_file
 
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)
-    read = [backups.load(file) for file in files]
-    chosen = backups.newest(read, allow_loss=allow_loss)
-    machine = Machine()
-    machine.restore(chosen.state)
     members = config.raft.peers or (config.name,)
     itself = config.advertise_addr if config.raft.peers else config.name
-    identity = backups.restore(chosen, read, data_dir / "raft", name=itself, members=tuple(sorted(members)))
+    with ExitStack() as stack, _disk_errors(data_dir):
+        paths = [stack.enter_context(_local_file(file)) for file in files]
+        made = backup_file.restore(
+            paths, data_dir / "raft", name=itself, members=tuple(sorted(members)), allow_loss=allow_loss
+        )
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
-    show_facts(own | facts(chosen, machine.state) | {"cluster_id": identity.cluster_id}, as_json)
+    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, as_json)
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:
@@ -101,6 +160,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
         "revision": state.revision,
         "jobs": len(state.jobs),
         "executors": len(state.executors),
+        "archive_and_checkpoints": "included" if state.storage.place == "masters" else "not included: in a database",
     }
 
 

@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.backup import facts, restore, show_facts
-from tiflow.cli.common import client_options, connect, echo, print_fields, print_json, print_table
+from tiflow.cli.backup import restore, save, verify
+from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table
 from tiflow.cli.raft import diagnose
 
 if TYPE_CHECKING:
@@ -46,32 +46,33 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     return 1 if trouble else 0
 
 
-@cluster.command()
+class _BackupCommand(click.Command):
+    """`backup FILE`, or `backup verify FILE`."""
+
+    def make_context(self, info_name: str | None, args: list[str], *more: Any, **extra: Any) -> click.Context:
+        if args[:1] == ["verify"]:
+            return verify.make_context(f"{info_name} verify", args[1:], *more, **extra)
+        return super().make_context(info_name, args, *more, **extra)
+
+
+@cluster.command(cls=_BackupCommand)
 @click.argument("file", type=click.Path(path_type=Path))
 @client_options
 def backup(file: Path, master_addrs: str | None, as_json: bool) -> None:
     """Back up the running cluster to FILE.
 
-    The backup contains jobs, schedules, projects and executors.
+    The backup contains jobs, schedules, projects and executors, and also archived jobs and checkpoints, unless these
+    are in a database. `tiflow cluster backup verify FILE` checks it. For scheduled backups, see [backup] in the
+    settings of the masters.
 
-    `tiflow cluster restore` creates a new cluster from FILE. It needs a metadata database of its own, because the old
-    cluster may still be running. To move a cluster, stop its masters and use `tiflow raft backup`.
+    `tiflow cluster restore` creates a new cluster from FILE. To move a cluster, stop its masters and use `tiflow raft
+    backup`.
 
     \b
     Example: tiflow cluster backup tiflow-$(date +%F).backup
     """
-    from tiflow.errors import AlreadyExists
-    from tiflow.raft import backup as backups
-    from tiflow.sched.machine import Machine
-
-    if file.exists():
-        raise AlreadyExists(f"{file} already exists; use another file")
     with connect(master_addrs) as client:
-        made = backups.joined(client.backup())
-    machine = Machine()
-    machine.restore(made.state)  # checks that it is complete and can be read
-    backups.save(made, file)
-    show_facts({"file": str(file), "size": file.stat().st_size} | facts(made, machine.state), as_json)
+        save(client.backup(), file, as_json)
 
 
 cluster.add_command(restore)
@@ -100,12 +101,22 @@ def _show(info: "ClusterInfo") -> None:
             ("executors", _counts(info.executors) or "none"),
             ("jobs", _counts(info.jobs) or "none"),
             ("archived jobs", info.pruned or ""),
-            ("metadata", f"{database.state}, at revision {database.revision}, {database.behind} behind"),
+            ("metadata", _metadata(info)),
             ("database", database.url),
             ("error", database.error),
             ("note", database.note),
+            ("last backup", ago(database.backup_at_ms) if database.backup_at_ms else ""),
+            ("backup failed", database.backup_error),
         ]
     )
+
+
+def _metadata(info: "ClusterInfo") -> str:
+    database = info.metadata
+    if database.place != "masters":
+        return f"{database.state}, at revision {database.revision}, {database.behind} behind"
+    lacking = [f"{master.name} is still copying {master.missing} items" for master in info.masters if master.missing]
+    return "; ".join([f"{database.state}, on the masters", *lacking])
 
 
 def _counts(counts: Mapping[str, int]) -> str:

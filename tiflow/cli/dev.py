@@ -227,9 +227,9 @@ class Cluster:
             return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
-        # shared by all masters: a new leader needs the checkpoints that were written under the previous one
-        metadata = f"sqlite:///{(self.directory / 'metadata.db').resolve()}"
-        return ["master", *own, "--http-addr", child.http, *peers, "--metadata-url", metadata]
+        database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
+        metadata = ["--metadata-url", f"sqlite:///{database}"] if database.exists() else []
+        return ["master", *own, "--http-addr", child.http, *peers, *metadata]
 
     def _log_path(self, child: Child) -> Path:
         return self.directory / f"{child.name}.log"

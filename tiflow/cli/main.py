@@ -26,7 +26,7 @@ COMMANDS = {
     "master": ("tiflow.cli.master:master", "Run a master."),
     "cluster": ("tiflow.cli.cluster:cluster", "Show the state of the cluster; back it up."),
     "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
-    "metadata": ("tiflow.cli.metadata:metadata", "Inspect and migrate the metadata database."),
+    "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
     "cert": ("tiflow.cli.cert:cert", "Create TLS certificates for a cluster."),
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),

@@ -28,7 +28,7 @@ from tiflow.cli.common import print_json, print_table
     "--metadata-url",
     metavar="URL",
     envvar="TIFLOW_METADATA_URL",
-    help="Metadata database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`) or SQLite.",
+    help="Metadata database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`) or none.",
 )
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import echo, print_fields, print_json
+from tiflow.cli.common import client_options, connect, echo, print_fields, print_json
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -21,7 +21,7 @@ url_options = (
 
 @click.group()
 def metadata() -> None:
-    """Inspect and migrate the metadata database.
+    """Inspect, migrate and move the metadata database.
 
     Masters migrate it automatically when they start. Use this command to check it, or before a downgrade.
 
@@ -71,7 +71,7 @@ def status(config: str | None, url: str | None, *, as_json: bool) -> int:
     """Show the version, cluster id and revision of the database. The exit code is 1 if it needs a migration.
 
     \b
-    Example: tiflow metadata status --config conf/master.toml
+    Example: tiflow metadata status --config master.toml
     """
     from tiflow.meta import schema
     from tiflow.meta.store import read_projection
@@ -93,6 +93,36 @@ def status(config: str | None, url: str | None, *, as_json: bool) -> int:
     return 0 if version == newest else 1
 
 
+@metadata.command()
+@click.option(
+    "--to",
+    required=True,
+    metavar="masters|URL",
+    envvar="TIFLOW_METADATA_URL",
+    help="The masters, or an empty MySQL database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`).",
+)
+@client_options
+def move(to: str, master_addrs: str | None, as_json: bool) -> None:
+    """Move archived jobs and checkpoints between the masters and a database, while jobs run.
+
+    No master has to be restarted. Checkpoints wait during the last step. If the move fails, nothing has changed. It
+    continues after Ctrl-C, unless the leader changes; the same command shows its progress again.
+
+    \b
+    Example: tiflow metadata move --to mysql+pymysql://tiflow:secret@db/tiflow
+    and back: tiflow metadata move --to masters
+    """
+    with connect(master_addrs) as client:
+        client.move_metadata(
+            to, lambda done: echo(f"copied {done.jobs:,} archived jobs, {done.checkpoints:,} checkpoints", err=True)
+        )
+        info = client.cluster_status().metadata
+    if as_json:
+        print_json(info)
+    else:
+        echo(f"archived jobs and checkpoints are {f'in {info.url}' if info.url else 'on the masters'}")
+
+
 @contextmanager
 def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
     """Open the database. Its errors become TiflowErrors."""
@@ -100,13 +130,14 @@ def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
 
     from tiflow.config.settings import load_master
     from tiflow.errors import InvalidArgument
-    from tiflow.master.metadata import metadata_url
     from tiflow.meta import schema
     from tiflow.meta.tables import open_engine
 
     if url is None and config is None:
         raise InvalidArgument("no database given; use --url URL or --config FILE")
-    engine = open_engine(url or metadata_url(load_master(config)))
+    if not (url := url or load_master(config).metadata.url):
+        raise InvalidArgument(f"{config}: names no database; `tiflow cluster status` shows where the metadata is")
+    engine = open_engine(url)
     try:
         yield engine
     except (sa.exc.SQLAlchemyError, schema.NewerSchema) as error:

@@ -10,10 +10,10 @@ PAGE = 1_000
 
 
 class Checkpoints:
-    """The key-value pairs of a job, stored in the metadata database. See `Client.checkpoints`.
+    """The key-value pairs of a job, stored by the masters or in their database. See `Client.checkpoints`.
 
     The first call of a later attempt fences all earlier ones, whose calls then raise FailedPrecondition. If the
-    database is unavailable, calls wait for up to the client's `timeout_s`. Then they raise Unavailable or
+    storage is unavailable, calls wait for up to the client's `timeout_s`. Then they raise Unavailable or
     OutcomeUnknown, and can be repeated.
     """
 

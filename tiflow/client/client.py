@@ -63,6 +63,7 @@ from tiflow.spec.views import (
     JobStory,
     JobUpdate,
     MasterInfo,
+    MoveInfo,
     TaskInfo,
 )
 from tiflow.values import parse_addresses
@@ -732,8 +733,22 @@ class Client:
 
     def backup(self) -> Iterator[bytes]:
         """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
-        with closing(self._masters.stream(api.BackupCluster)) as parts:
+        with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
             yield from parts
+
+    def move_metadata(self, to: str, on_progress: Callable[[MoveInfo], object] = lambda progress: None) -> None:
+        """Move archived jobs and checkpoints while jobs run, and wait until the cluster uses the new place.
+
+        Args:
+            to: "masters", or the URL of an empty database: mysql+pymysql://USER:PASSWORD@HOST/DATABASE.
+            on_progress: Called about once per second.
+
+        Raises:
+            InvalidArgument, FailedPrecondition: The move is not possible or has failed. Nothing has changed.
+        """
+        check_type("to", to, str)
+        while not (progress := self._masters.call(api.MoveMetadata(to))).done:
+            on_progress(progress)
 
     def transfer_leadership(self, to: str = "") -> str:
         """Transfer the leadership to another master, and return the address of the new leader.

@@ -86,14 +86,24 @@ class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    url: str = ""  #: SQLAlchemy URL; "": SQLite under data-dir
-    retention: str = "7d"  #: how long the masters keep finished jobs; after that, only the database has them
+    url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
+    retention: str = "7d"  #: how long finished jobs stay in memory; after that, they are archived
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
 
     @property
     def retention_ms(self) -> int:
         return parse_duration_ms(self.retention, "metadata.retention", 0, RETENTION_MS_MAX)
+
+
+class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
+    every: str = "1h"
+    keep: int = 48  #: number of backups; older ones are deleted
+
+    @property
+    def every_ms(self) -> int:
+        return parse_duration_ms(self.every, "backup.every", 1_000, RETENTION_MS_MAX)
 
 
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -126,6 +136,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     raft: RaftSettings = RaftSettings()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
+    backup: BackupConfig = BackupConfig()
     results: ResultsConfig = ResultsConfig()
     security: SecurityConfig = SecurityConfig()
     log: LogConfig = LogConfig()
@@ -307,6 +318,11 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     check_timings(checked, where)
     _check_backoff(config.job_backoff, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
+    parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
+    if config.backup.keep < 1:
+        raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
+    if "://" in config.backup.to:
+        check_url(config.backup.to, where("backup.to"))
     if (choice := config.metadata.on_lost_data) not in ("refuse", "restore"):
         raise InvalidArgument(f"{where('metadata.on-lost-data')} = {show(choice)}: must be one of refuse, restore")
     return checked
@@ -399,15 +415,11 @@ def metadata_warning(config: MasterConfig) -> str | None:
     """Return a warning if each master would keep its metadata in its own file, else None."""
     peers = config.raft.peers
     hosts = {parse_address(peer, "raft.peers")[0] for peer in peers}
-    if len(hosts) > 1 and config.metadata.url.startswith("sqlite"):
-        why = f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts"
-    elif len(peers) > 1 and not config.metadata.url:
-        why = f"metadata.url is not set, and there are {len(peers)} masters"
-    else:
+    if len(hosts) <= 1 or not config.metadata.url.startswith("sqlite"):
         return None
     return (
-        f"{why}: each master has its own job history and checkpoints, which are lost with its disk, and jobs lose "
-        'their checkpoints if the leader changes; set metadata.url = "mysql+pymysql://USER:PASSWORD@HOST/DATABASE"'
+        f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts: jobs lose their history and their "
+        "checkpoints if the leader changes; run `tiflow metadata move --to masters`, and remove the setting"
     )
 
 

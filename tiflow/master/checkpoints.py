@@ -1,4 +1,4 @@
-"""Checkpoint requests on the leader. Concurrent writes of many callers share one transaction."""
+"""Checkpoint requests on a leader with a database. Concurrent writes of many callers share one transaction."""
 
 import asyncio
 import re
@@ -16,7 +16,6 @@ from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, ResourceExh
 from tiflow.framework.port import MASTER
 from tiflow.master.threads import Threads
 from tiflow.meta.checkpoints import (
-    GROUP_SEPARATOR,
     KEYS_MAX,
     VALUE_BYTES_MAX,
     Checkpoints,
@@ -30,6 +29,7 @@ from tiflow.meta.projector import Projector
 from tiflow.meta.records import Fence, packet_bytes
 from tiflow.meta.store import packet_max
 from tiflow.meta.tables import is_outage, reason
+from tiflow.sched.checkpoints import GROUP_SEPARATOR
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Group, Job
 from tiflow.sched.state import State
@@ -37,6 +37,7 @@ from tiflow.sched.workers import members
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.views import Checkpoint
 
+ATTEMPT_MAX = 2**31 - 1  #: the largest that a database can store
 BATCH_MAX = 500
 BATCH_BYTES = 8 << 20
 QUEUE_BYTES_MAX = 64 << 20  #: maximum size of all queued values
@@ -123,17 +124,8 @@ class CheckpointService:
     async def put(self, holder: Holder, key: str, value: bytes | None, wait_s: float) -> None:
         """Write a checkpoint durably; `value` None deletes it. Raises FailedPrecondition if a later attempt has
         replaced this one."""
-        _check_key(key)
-        holder = self._qualified(holder)
-        if holder.attempt < 1:
-            raise InvalidArgument("attempt = 0: must be at least 1 to write checkpoints")
-        size = len(value or b"")
-        if size > VALUE_BYTES_MAX:
-            raise InvalidArgument(f"value: must have at most {VALUE_BYTES_MAX} bytes, got {size}")
-        if self._queued_bytes + size > QUEUE_BYTES_MAX:
-            raise ResourceExhausted(
-                f"{QUEUE_BYTES_MAX >> 20} MiB of checkpoints are waiting to be written; try again"
-            )
+        size = check_write(holder, key, value, self._queued_bytes)
+        holder = qualified(self._machine.state, holder)
         self._queued_bytes += size
         try:
             await self._with_timeout(lambda status: self._put(holder, key, value, status), wait_s)
@@ -142,8 +134,8 @@ class CheckpointService:
 
     async def get(self, holder: Holder, key: str, wait_s: float) -> Checkpoint | None:
         """Return a checkpoint, or None. Raises FailedPrecondition if a later attempt has replaced this one."""
-        _check_key(key)
-        holder = self._qualified(holder)
+        check_key(key)
+        holder = qualified(self._machine.state, holder)
 
         async def work(status: _WaitStatus) -> Checkpoint | None:
             await self._raise_fence(holder, status)
@@ -155,7 +147,7 @@ class CheckpointService:
         self, holder: Holder, prefix: str, after: str, limit: int, wait_s: float
     ) -> tuple[Checkpoint, ...]:
         """Return checkpoints without their values, ordered by key."""
-        holder = self._qualified(holder)
+        holder = qualified(self._machine.state, holder)
 
         async def work(status: _WaitStatus) -> tuple[Checkpoint, ...]:
             await self._raise_fence(holder, status)
@@ -265,19 +257,6 @@ class CheckpointService:
                 size += len(pending.write.value or b"")
         return batch
 
-    def _qualified(self, holder: Holder) -> Holder:
-        """Add the position of the worker's group to the holder's name. The name of a worker can be reused once it was
-        forgotten. Attempts then start over, so each group needs its own fences."""
-        if not NAME.fullmatch(holder.name):
-            raise InvalidArgument("holder: must have at most 255 printable ASCII characters without spaces")
-        name, of_group, _ = holder.name.rpartition("/")
-        if not holder.attempt or not of_group or holder.uid not in self._machine.state.framework:
-            return holder
-        group = self._machine.state.groups.get((holder.uid, name))
-        if group is None:
-            raise Unavailable(f"worker {holder.name} of the job with uid {holder.uid} not found")
-        return Holder(holder.uid, f"{holder.name}{GROUP_SEPARATOR}{group.position}", holder.attempt)
-
     async def _raise_fence(self, holder: Holder, status: "_WaitStatus") -> None:
         """Raise the fence of the holder, unless this term has already done so."""
         if holder.attempt == 0 or self._raised.get(_fence_key(holder)) == holder.attempt:
@@ -334,6 +313,35 @@ class CheckpointService:
             raise error from None
 
 
+def check_write(holder: Holder, key: str, value: bytes | None, queued_bytes: int) -> int:
+    """Return the size of the value. Raises InvalidArgument, ResourceExhausted."""
+    check_key(key)
+    if holder.attempt < 1:
+        raise InvalidArgument("attempt = 0: must be at least 1 to write checkpoints")
+    size = len(value or b"")
+    if size > VALUE_BYTES_MAX:
+        raise InvalidArgument(f"value: must have at most {VALUE_BYTES_MAX} bytes, got {size}")
+    if queued_bytes + size > QUEUE_BYTES_MAX:
+        raise ResourceExhausted(f"{QUEUE_BYTES_MAX >> 20} MiB of checkpoints are waiting to be written; try again")
+    return size
+
+
+def qualified(state: State, holder: Holder) -> Holder:
+    """Add the position of the worker's group to the holder's name. The name of a worker can be reused once it was
+    forgotten. Attempts then start over, so each group needs its own fences."""
+    if not NAME.fullmatch(holder.name):
+        raise InvalidArgument("holder: must have at most 255 printable ASCII characters without spaces")
+    if holder.attempt > ATTEMPT_MAX:
+        raise InvalidArgument(f"attempt = {holder.attempt}: must be at most {ATTEMPT_MAX}")
+    name, of_group, _ = holder.name.rpartition("/")
+    if not holder.attempt or not of_group or holder.uid not in state.framework:
+        return holder
+    group = state.groups.get((holder.uid, name))
+    if group is None:
+        raise Unavailable(f"worker {holder.name} of the job with uid {holder.uid} not found")
+    return Holder(holder.uid, f"{holder.name}{GROUP_SEPARATOR}{group.position}", holder.attempt)
+
+
 def living_fences(state: State) -> dict[tuple[int, str], int]:
     """Return the current attempt of each running member of a framework job, by job uid and name. O(all their
     members)."""
@@ -346,7 +354,7 @@ def living_fences(state: State) -> dict[tuple[int, str], int]:
 
 
 def _name(group: Group, index: int) -> str:
-    """Return the qualified name of a member; see `_qualified`."""
+    """Return the qualified name of a member; see `qualified`."""
     return MASTER if group.name == MASTER_GROUP else f"{group.name}/{index}{GROUP_SEPARATOR}{group.position}"
 
 
@@ -363,6 +371,6 @@ def _settle(done: "asyncio.Future[None]", verdict: Verdict) -> None:
         done.set_exception(verdict)
 
 
-def _check_key(key: str) -> None:
+def check_key(key: str) -> None:
     if not KEY.fullmatch(key):
         raise InvalidArgument(f"key {key[:40]!r}: must have 1 to 255 printable ASCII characters without spaces")

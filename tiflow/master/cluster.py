@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 
 import grpc
@@ -19,8 +19,8 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.schedules import find_schedule, schedule_info
 from tiflow.master.service import Service
+from tiflow.master.storage.service import StorageService
 from tiflow.master.views import executor_info, executor_state
-from tiflow.raft import backup
 from tiflow.raft.api import Member, NodeStatus
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
@@ -72,6 +72,7 @@ class ClusterService:
         channels: Channels,
         difference: Callable[[], Difference | None],
         clocks: Clocks,
+        storage: StorageService,
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -85,6 +86,7 @@ class ClusterService:
         self._channels = channels
         self._difference = difference
         self._clocks = clocks
+        self._storage = storage
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
         return self._result_store
@@ -219,6 +221,7 @@ class ClusterService:
             http_address=self._http_address,
             differs="" if difference is None else str(difference),
             marks=tuple((mark.revision, mark.digest) for mark in self._jobs.state.marks),
+            missing=self._storage.missing(),
             restoring=self._jobs.restoring,
             clock_at_ms=self._clocks.own.now_ms(),
             master_clocks_ms=self._clocks.offsets_ms(),
@@ -259,7 +262,6 @@ class ClusterService:
         sessions = self._jobs.leader.sessions
         jobs = Counter(str(job_state(job, state.groups_of(job))) for job in state.jobs.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
-        archive = self._jobs.archive
         return ClusterInfo(
             cluster_id=self._raft.cluster_id,
             revision=state.revision,
@@ -268,18 +270,8 @@ class ClusterService:
             executors=dict(sorted(executors.items())),
             jobs=dict(sorted(jobs.items())),
             pruned=state.pruned_total,
-            metadata=MetadataInfo(**archive.status()) if archive is not None else MetadataInfo(),
+            metadata=MetadataInfo(**self._storage.status()),
         )
-
-    async def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
-        """Yield the parts of a backup of the current state; `raft.backup.joined` reads them."""
-        await self._jobs.read()
-        # no await in between: both describe the same state
-        node, slices = self._raft.status(), self._machine.snapshot()
-        yield backup.head(backup.online(node, tuple(member.name for member in self._members)))
-        for data in slices:
-            yield data
-            await asyncio.sleep(0)
 
 
 def _master_info(node: NodeStatus, **more: object) -> MasterInfo:

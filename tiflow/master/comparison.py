@@ -79,7 +79,9 @@ class Comparison:
         others: Sequence[Member],
         ask: Callable[[Member], Awaitable[MasterInfo]],
         channels: Channels,
+        on_replaced: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_replaced = on_replaced
         self.difference: Difference | None = None
         self._raft = raft
         self._machine = machine
@@ -128,8 +130,10 @@ class Comparison:
         leader = self._raft.leader
         if leader is None or leader.name not in majority:
             return
-        parts = self._channels.stream(leader.address, api.BackupCluster(), timeout_s=REPLACE_TIMEOUT_S)
+        request = api.BackupCluster(state_only=self._machine.state.format >= 3)  # older releases lack the field
+        parts = self._channels.stream(leader.address, request, timeout_s=REPLACE_TIMEOUT_S)
         right = backup.joined([part async for part in parts])
         if await self._raft.replace_state(right.last_index, right.state):
+            self._on_replaced()
             log.warning("state_replaced", by=leader.name, revision=self._machine.state.revision)
             await self._raft.snapshot()  # otherwise a restart would load the old state

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
-from tiflow.master.checkpoints import CheckpointService
+from tiflow.master.archive import Archive
 from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
@@ -90,7 +90,8 @@ class FrameworkService:
         leader.wake()
         try:
             if isinstance(job, Job):
-                await archive.checkpoints.inherit(job, caller.timeout_s)
+                with archive.requests.passed():
+                    await archive.checkpoints.inherit(job, caller.timeout_s)
         except Unavailable as error:
             raise OutcomeUnknown(f"job {job.id} was submitted, and waits for its checkpoints: {error}") from None
         return self._jobs.submitted_info(job)
@@ -161,32 +162,39 @@ class FrameworkService:
     # ---- checkpoints
 
     async def put_checkpoint(self, request: api.PutCheckpoint, caller: Caller) -> None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        await checkpoints.put(holder, request.key, request.value, caller.timeout_s)
+        archive, holder = await self._checkpoints(request.holder)
+        with archive.requests.passed():
+            await archive.checkpoints.put(holder, request.key, request.value, caller.timeout_s)
 
     async def delete_checkpoint(self, request: api.DeleteCheckpoint, caller: Caller) -> None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        await checkpoints.put(holder, request.key, None, caller.timeout_s)
+        archive, holder = await self._checkpoints(request.holder)
+        with archive.requests.passed():
+            await archive.checkpoints.put(holder, request.key, None, caller.timeout_s)
 
     async def get_checkpoint(self, request: api.GetCheckpoint, caller: Caller) -> Checkpoint | None:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        return await checkpoints.get(holder, request.key, caller.timeout_s)
+        archive, holder = await self._checkpoints(request.holder)
+        with archive.requests.passed():
+            return await archive.checkpoints.get(holder, request.key, caller.timeout_s)
 
     async def list_checkpoints(self, request: api.ListCheckpoints, caller: Caller) -> Sequence[Checkpoint]:
-        checkpoints, holder = await self._checkpoints(request.holder)
-        return await checkpoints.list(holder, request.prefix, request.after, request.limit, caller.timeout_s)
+        archive, holder = await self._checkpoints(request.holder)
+        with archive.requests.passed():
+            return await archive.checkpoints.list(
+                holder, request.prefix, request.after, request.limit, caller.timeout_s
+            )
 
-    async def _checkpoints(self, holder: api.Holder) -> tuple[CheckpointService, Holder]:
-        """Return the checkpoint service and the holder as it is identified there. Raises NotFound."""
+    async def _checkpoints(self, holder: api.Holder) -> tuple[Archive, Holder]:
+        """Return the archive and the holder as it is identified there. Raises NotFound."""
         state = self._jobs.state
         if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
             _, job = await self._jobs.find(await self._jobs.read(), holder.job_id, holder.uid)
             uid = job.uid
         else:
-            _ = self._jobs.leader  # no barrier is needed, since the fence in the database rejects stale requests
+            _ = self._jobs.leader  # no barrier is needed, since the fence rejects stale requests
             uid = holder.uid
-        assert self._jobs.archive is not None, "a leader has an archive"
-        return self._jobs.archive.checkpoints, Holder(uid, holder.name, holder.attempt)
+        if self._jobs.archive is None:
+            raise Unavailable("this master is no longer the leader; try again")
+        return self._jobs.archive, Holder(uid, holder.name, holder.attempt)
 
 
 def _check_not_continued(state: State, ended: Job) -> None:

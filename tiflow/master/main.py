@@ -31,8 +31,14 @@ from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.service import Service
 from tiflow.master.session_input import session_handler
+from tiflow.master.storage.archive_copy import ArchiveCopy
+from tiflow.master.storage.peers import Peers
+from tiflow.master.storage.service import StorageService
+from tiflow.master.storage.values import Values
 from tiflow.master.takeover import lead_unless_data_is_lost, take_over
+from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
+from tiflow.meta.value_files import ValueFiles
 from tiflow.raft.api import Member
 from tiflow.raft.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
@@ -82,17 +88,24 @@ class _Master:
         self.machine = Machine()
         self.members = _members(config)
         self.tls = _tls(config)
-        self.raft = RaftNode(_raft_config(config, self.members), self.machine, security=self.tls)
         self.channels = Channels(self.tls)
         others = [member.address for member in self.members if member.address != config.advertise_addr]
+        raft_config = _raft_config(config, self.members)
+        directory, peers = Path(raft_config.data_dir), Peers(others, self.channels, lambda: self.raft.cluster_id)
+        self.copy = ArchiveCopy(ArchiveFile(directory), self.machine, peers)
+        # twice the reserve, so that large checkpoints do not stop the log
+        self.values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), self.machine, peers)
+        self.raft: RaftNode = RaftNode(raft_config, self.machine, security=self.tls, external=self.copy)
         self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
-        self.name = _raft_config(config, self.members).name
+        self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
         self.lag = _LoopLag()
-        self.archive: Archive | None = None
+        names = tuple(member.name for member in self.members)
+        self.storage = StorageService(
+            config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
+        )
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
-        self.raft.on_applied(self._on_applied)
 
     async def run(self) -> int:
         stopping = asyncio.Event()
@@ -117,11 +130,13 @@ class _Master:
             server = self._grpc()
             await self.raft.start()
             stack.push_async_callback(self.raft.stop)
+            self.values.open()
             await stack.enter_async_context(self._serve_grpc(server))
             web = await stack.enter_async_context(self._serve_web(listener))
             stack.push_async_callback(self._transfer_leadership)
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.lag.measure())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
+            background += map(asyncio.create_task, (self.copy.run(), self.values.run()))
             background.append(asyncio.create_task(self.raft.watch_address()))
             stack.push_async_callback(_cancel, *background)
             # objects made at startup live until the process ends: exclude them from garbage collection
@@ -146,10 +161,6 @@ class _Master:
             await _cancel(stopped)
             log.info("master_stopping")
         return 0
-
-    def _on_applied(self) -> None:
-        if self.archive is not None:
-            self.archive.projector.wake(self.machine.state.revision)
 
     # ---- leading
 
@@ -184,47 +195,40 @@ class _Master:
             self.service.restoring = True
             try:
                 await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
+                await self.storage.decide()
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("leadership_ended", term=term, reason=str(error))
                 await asyncio.sleep(LEAD_RETRY_S)
                 continue
             finally:
                 self.service.restoring = False
-            self.archive = archive = self._open_archive(term)
-            leader = Leader(
-                term,
-                self.raft,
-                self.machine,
-                self.proposer,
-                ttl_s=parse_duration_ms(self.config.keepalive_ttl, "keepalive-ttl") / 1_000,
-                keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
-                masters=tuple(member.address for member in self.members),
-                archive=archive,
-                channels=self.channels,
-                paused=lambda: self.comparison.undecided,
-                trusts_clock=self.clock.is_trusted,
-            )
-            self.service.set_leader(leader, archive)
-            archiving = asyncio.create_task(archive.run())
-            try:
-                await leader.run()
-            finally:
-                self.service.set_leader(None)
-                await _cancel(archiving)
-                archive.close()
-                self.archive = None
+            with self.storage.opened(term) as archive:
+                await self._lead_with(term, archive)
             await asyncio.sleep(LEAD_RETRY_S)
 
-    def _open_archive(self, term: int) -> Archive:
-        return Archive(
-            metadata_url(self.config),
-            self.raft.cluster_id,
+    async def _lead_with(self, term: int, archive: Archive) -> None:
+        """Lead until the leadership is lost or the metadata has moved."""
+        leader = Leader(
+            term,
+            self.raft,
             self.machine,
             self.proposer,
-            self.clock,
-            term=term,
-            retention_ms=self.config.metadata.retention_ms,
+            ttl_s=parse_duration_ms(self.config.keepalive_ttl, "keepalive-ttl") / 1_000,
+            keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
+            masters=tuple(member.address for member in self.members),
+            archive=archive,
+            channels=self.channels,
+            paused=lambda: self.comparison.undecided,
+            trusts_clock=self.clock.is_trusted,
         )
+        self.service.set_leader(leader, archive)
+        tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]
+        try:
+            for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+                task.result()
+        finally:
+            self.service.set_leader(None)
+            await _cancel(*tasks)
 
     async def _transfer_leadership(self) -> None:
         """Transfer the leadership to an up-to-date follower, so that a planned stop needs no election."""
@@ -253,11 +257,22 @@ class _Master:
             channels=self.channels,
             difference=lambda: self.comparison.difference,
             clocks=self.clock,
+            storage=self.storage,
         )
         others = [member for member in self.members if member.address != self.config.advertise_addr]
-        self.comparison = Comparison(self.raft, self.machine, others, cluster.ask_status, self.channels)
+        self.comparison = Comparison(
+            self.raft, self.machine, others, cluster.ask_status, self.channels, self.copy.after_replaced_state
+        )
         framework = FrameworkService(self.service, self.proposer, self.channels)
-        api = Api(self.config.name, lambda: self.service.leader, self.channels, self.service, framework, cluster)
+        api = Api(
+            self.config.name,
+            lambda: self.service.leader,
+            self.channels,
+            self.service,
+            framework,
+            cluster,
+            self.storage,
+        )
         self.raft.add_to_server(server)
         callers = Callers(self.tls, [member.address for member in self.members])
         server.add_generic_rpc_handlers((ClientServer(api, callers),))
@@ -307,9 +322,7 @@ class _Master:
             await asyncio.gather(serving, return_exceptions=True)
 
     def _metadata_state(self) -> dict[str, Any]:
-        if self.archive is None:
-            return {"state": "restoring" if self.service.restoring else "not leading"}
-        return self.archive.status()
+        return self.storage.status() or {"state": "restoring" if self.service.restoring else "not leading"}
 
 
 class _LoopLag:

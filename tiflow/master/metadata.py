@@ -5,9 +5,12 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from tiflow.config.settings import MasterConfig
+from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion
+from tiflow.sched.draft import ArchiveChange
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Group, Job, JobEvents, job_state, progress
 from tiflow.sched.prune import archive_of, group_size, spec_size
@@ -20,12 +23,14 @@ BATCH_BYTES = 8 << 20
 #: approximate number of result rows per transaction; more would block the event loop
 BATCH_RESULT_ROWS = 20_000
 
+OLD_FILE = "metadata.db"
+
 _encode = msgpack.Encoder().encode
 
 
 def metadata_url(config: MasterConfig) -> str:
-    """Return `[metadata] url`, or the URL of a SQLite file in the data directory."""
-    return config.metadata.url or f"sqlite:///{Path(config.data_dir).resolve() / 'metadata.db'}"
+    """Return `[metadata] url`, or the URL of the SQLite file that a leader uses until its cluster has format 3."""
+    return config.metadata.url or f"sqlite:///{Path(config.data_dir).resolve() / OLD_FILE}"
 
 
 class StateSource:
@@ -103,6 +108,20 @@ def _size(version: _Version) -> int:
         size += size + sum(group_size(group.spec) for group in archive.groups.values() if group.spec)
         size += sum(len(row.results) + len(row.error) for row in archive.results.values())
     return size
+
+
+def record_of(change: ArchiveChange) -> JobRecord:
+    """Return the rows of a change to the archive of the masters."""
+    if change.imported:
+        return replace(msgpack.decode(change.imported, type=JobRecord), checkpoints=change.checkpoints)
+    record = JobRecord(
+        change.uid, None, _events(change.events), checkpoints=change.checkpoints, deleted=change.deleted
+    )
+    if change.job is None:
+        return record
+    (job,) = change.job.jobs.values()
+    row = replace(_row(job, tuple(change.job.groups.values()), ""), spec=b"")
+    return replace(record, job=row, body=pack_archive(change.job))
 
 
 def pack_archive(state: State) -> bytes:

@@ -87,8 +87,9 @@ class Proposer:
             return await offload(lambda: admit(state, command))  # it only looks up single, frozen records
         return admit(state, command)
 
-    async def propose(self, command: AnyCommand) -> Any:
-        """Propose a client's command, and return the value of the reply once it is applied.
+    async def propose(self, command: AnyCommand, term: int | None = None) -> Any:
+        """Propose a client's command, and return the value of the reply once it is applied. With `term`, it is
+        proposed only in this term.
 
         Raises:
             Rejected: The state machine refuses the command, or not all masters understand it yet; nothing has
@@ -98,6 +99,8 @@ class Proposer:
             Unavailable: The queue is full (QUEUE_MAX, QUEUE_BYTES_MAX).
             OutcomeUnknown: Leadership was lost before the outcome was known.
         """
+        if term is not None and term != self._raft.term:
+            raise NotLeader(None)
         if len(self._queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
             raise Unavailable(
                 f"{len(self._queue)} commands ({self._queue_bytes >> 20} MiB) are queued for the log; try again"

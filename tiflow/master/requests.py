@@ -28,6 +28,7 @@ class Caller(Struct, frozen=True):
     name: str
     timeout_s: float = float("inf")  #: time that the caller waits for the answer, in seconds
     forwarded: bool = False  #: whether a follower has forwarded the request
+    by_master: bool = False  #: whether a master has sent it; verified only with certificates
 
 
 class Api:

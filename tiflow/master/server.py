@@ -72,7 +72,9 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         left_s = context.time_remaining()
         # end a little before the caller's deadline, so that the caller receives the reason
         timeout_s = float("inf") if left_s is None else max(0.0, left_s - 0.2)
-        return Caller(self._callers.name(context), timeout_s, was_forwarded(context))
+        forwarded = was_forwarded(context)
+        by_master = forwarded and bool(self._callers.forwarder(context))
+        return Caller(self._callers.name(context), timeout_s, forwarded, by_master)
 
 
 class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]

@@ -169,8 +169,7 @@ class Service(StateReader):
 
     async def _pruned(self, wanted: str, before_uid: int, after_uid: int, limit: int) -> list[JobInfo]:
         """Return the newest `limit` jobs between the two uids that are only in the database. Raises Unavailable."""
-        state = self.state
-        if self.archive is None or not (state.pruned_total or state.restored_from):
+        if self.archive is None or not self.archive.has_jobs:
             return []
         found: list[JobInfo] = []
         while len(found) < limit:
@@ -265,10 +264,7 @@ class Service(StateReader):
         if in_state and job is not None and job.uid not in state.job_ids:
             leader.job_deleted(job.uid)
         try:
-            archive = self.archive if state.pruned_total or state.restored_from else None
-            archived_count = (
-                await archive.read(lambda history: history.delete(request.id, uid_max)) if archive is not None else 0
-            )
+            archived_count = await self.archive.delete(request.id, uid_max) if self.archive is not None else 0
         except Unavailable:
             if not in_state:
                 raise

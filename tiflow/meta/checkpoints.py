@@ -26,14 +26,13 @@ from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.meta.records import Fence
 from tiflow.meta.store import CHUNK_ROWS, upsert
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOB_FENCES, JOBS, PROJECTION
+from tiflow.sched.checkpoints import COPIED, replaced
 from tiflow.spec.model import Millis
 from tiflow.spec.views import Checkpoint
 
 VALUE_BYTES_MAX: Final = 4 << 20
-GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
 KEYS_MAX: Final = 10_000  #: maximum number of checkpoints per job
 PAGE_MAX: Final = 1_000
-COPIED: Final = "checkpoints copied"  #: holder of a fence that marks the end of `copy`; real names have no spaces
 
 
 class Holder(Struct, frozen=True):
@@ -160,10 +159,7 @@ class Checkpoints:
             return FailedPrecondition(f"job with uid {holder.uid} not found: it was deleted")
         attempt, term = current
         if attempt != holder.attempt:
-            member = f"worker {holder.name.partition(GROUP_SEPARATOR)[0]}" if holder.name else "job master"
-            return FailedPrecondition(
-                f"attempt {holder.attempt} of the {member} has been replaced by attempt {attempt}"
-            )
+            return replaced(holder.name, holder.attempt, attempt)
         return None if term == self._term else Unavailable(f"the leader of term {term} has taken over; try again")
 
     def _check_projection(self, connection: sa.Connection, floor: int) -> None:

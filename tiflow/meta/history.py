@@ -7,10 +7,12 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 
 from tiflow.errors import Unavailable
+from tiflow.meta.job_records import saved_of
 from tiflow.meta.records import EventRow, JobRow
-from tiflow.meta.store import CHUNK_ROWS
+from tiflow.meta.store import CHUNK_ROWS, delete_rows
 from tiflow.meta.tables import (
     JOB_ARCHIVES,
+    JOB_CHECKPOINTS,
     JOB_EVENTS,
     JOBS,
     PROJECTION,
@@ -18,6 +20,7 @@ from tiflow.meta.tables import (
     TERMINAL,
     reason,
 )
+from tiflow.sched.model import Saved
 from tiflow.sched.snapshot import decode_state
 from tiflow.sched.state import State
 
@@ -115,14 +118,21 @@ class History:
         """Delete the finished jobs with this id that were submitted up to revision `uid_max`. Return their number."""
 
         def work(connection: sa.Connection) -> int:
-            found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, JOBS.c.state.in_(TERMINAL))
-            uids = list(connection.scalars(found))
-            for first in range(0, len(uids), CHUNK_ROWS):
-                for table in TABLES_OF_A_JOB:
-                    connection.execute(table.delete().where(table.c.uid.in_(uids[first : first + CHUNK_ROWS])))
+            uids = _ended_uids(connection, id, uid_max)
+            delete_rows(connection, TABLES_OF_A_JOB, uids)
             return len(uids)
 
         return self._read(work)
+
+    def ended_uids(self, id: str, uid_max: int) -> list[int]:
+        """Return the uids of the jobs that `delete` would delete."""
+        return self._read(lambda connection: _ended_uids(connection, id, uid_max))
+
+    def checkpoints(self, uid: int, key: str | None = None) -> list[Saved]:
+        """Return all checkpoints of a job, or the one with `key`."""
+        table = JOB_CHECKPOINTS.c
+        query = sa.select(JOB_CHECKPOINTS).where(table.uid == uid, sa.true() if key is None else table.key == key)
+        return self._read(lambda connection: list(map(saved_of, connection.execute(query))))
 
     def _read(self, work: Callable[[sa.Connection], T]) -> T:
         try:
@@ -140,6 +150,11 @@ def unpack_archive(body: bytes) -> State:
     inflate = zlib.decompressobj()
     data = inflate.decompress(body, ARCHIVE_BYTES_MAX)
     return decode_state(data)
+
+
+def _ended_uids(connection: sa.Connection, id: str, uid_max: int) -> list[int]:
+    found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, JOBS.c.state.in_(TERMINAL))
+    return list(connection.scalars(found))
 
 
 def _job_rows(connection: sa.Connection, query: sa.Select[Any]) -> list[JobRow]:

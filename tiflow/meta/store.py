@@ -89,8 +89,8 @@ class Store:
             )
             if moved.rowcount != 1:
                 return None
-            refused = self._write_versions(connection, batch.written, after=expected, without_bodies=without_bodies)
-            _delete(connection, TABLES_OF_A_JOB, batch.deleted)
+            refused = self._write_versions(connection, batch.written, without_bodies=without_bodies)
+            delete_rows(connection, TABLES_OF_A_JOB, batch.deleted)
         return refused
 
     def rewrite(self, expected: int, written: Iterable[JobVersion]) -> bool:
@@ -98,7 +98,7 @@ class Store:
         with self._engine.begin() as connection:
             if not self._lock(connection, expected):
                 return False
-            self._write_versions(connection, written, after=0)
+            self._write_versions(connection, written)
         return True
 
     def differing(
@@ -114,7 +114,7 @@ class Store:
                 return [], []
             rows = connection.execute(query).all()
             if drop:
-                _delete(connection, TABLES_OF_A_JOB, [row.uid for row in rows if row.uid not in known])
+                delete_rows(connection, TABLES_OF_A_JOB, [row.uid for row in rows if row.uid not in known])
         lost = [row.id for row in rows if row.uid not in known]
         differ = [row for row in rows if row.uid in known and row.mod_revision != known[row.uid] <= expected]
         return lost, [row.uid for row in differ]
@@ -131,22 +131,23 @@ class Store:
         return connection.execute(same).rowcount == 1
 
     def _write_versions(
-        self, connection: sa.Connection, written: Iterable[JobVersion], *, after: int, without_bodies: int = 0
+        self, connection: sa.Connection, written: Iterable[JobVersion], *, without_bodies: int = 0
     ) -> list[Refused]:
-        """Write versions of jobs, and their events after revision `after`."""
+        """Write versions of jobs with all their events: an earlier batch may have passed the revision of an event
+        without containing its job."""
         refused: list[Refused] = []
         if without_bodies:
             written = sorted(written, key=lambda one: -one.size)
             refused = [Refused(one.job.uid, one.job.id, one.packet) for one in written[:without_bodies]]
             written = [*map(_without_bodies, written[:without_bodies]), *written[without_bodies:]]
         for part in in_parts(written, lambda one: one.size, PART_BYTES, CHUNK_ROWS):
-            events = [asdict(event) for one in part for event in one.events if event.revision > after]
+            events = [asdict(event) for one in part for event in one.events]
             archives = [{"uid": one.job.uid, "body": one.archive} for one in part if one.archive is not None]
             self._write(connection, JOBS, [asdict(one.job) for one in part])
             self._write(connection, JOB_EVENTS, events)
             self._write(connection, JOB_ARCHIVES, archives)
             # delete archives of jobs that had ended but run again
-            _delete(connection, (JOB_ARCHIVES,), [one.job.uid for one in part if one.archive is None])
+            delete_rows(connection, (JOB_ARCHIVES,), [one.job.uid for one in part if one.archive is None])
         return refused
 
     def _write(self, connection: sa.Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
@@ -176,7 +177,7 @@ def _without_bodies(version: JobVersion) -> JobVersion:
     return JobVersion(replace(version.job, spec=b"", mod_revision=0), version.events)
 
 
-def _delete(connection: sa.Connection, tables: Collection[sa.Table], uids: Collection[int]) -> None:
+def delete_rows(connection: sa.Connection, tables: Collection[sa.Table], uids: Collection[int]) -> None:
     uids = list(uids)
     for first in range(0, len(uids), CHUNK_ROWS):
         for table in tables:

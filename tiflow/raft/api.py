@@ -24,6 +24,20 @@ class StateMachine(Protocol):
         """Replace the state with one that `snapshot` encoded."""
 
 
+class ExternalState:
+    """A part of the state that the state machine writes to the disk itself, in the background, and leaves out of its
+    snapshots. Its changes are numbered. A snapshot replaces entries of the log only when the changes that they have
+    caused are on this member's disk. This base class is for state machines without such a part."""
+
+    def needed(self, snapshot: bytes | None) -> int:
+        """Return the number of the last change up to a snapshot; None: up to the current state."""
+        return 0
+
+    def require(self, number: int) -> bool:
+        """Whether all changes up to this one are on disk. If some never reached this member, begin to fetch them."""
+        return True
+
+
 class Member(Struct, frozen=True):
     """A configured master. `name` is its identity, `address` the `host:port` of its gRPC server."""
 

@@ -8,7 +8,7 @@ term in which no member has voted.
 """
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -125,8 +125,12 @@ def save(backup: Backup, path: Path) -> None:
     """Write a backup to a new file. Raises AlreadyExists and OSError."""
     if path.exists():
         raise AlreadyExists(f"{path} already exists; use another file")
+    write_atomically(path, encode(backup), fsync=True)
+
+
+def encode(backup: Backup) -> bytes:
     data = MAGIC + msgspec.msgpack.encode(backup)
-    write_atomically(path, data + zlib.crc32(data).to_bytes(_CRC_BYTES, "little"), fsync=True)
+    return data + zlib.crc32(data).to_bytes(_CRC_BYTES, "little")
 
 
 def load(path: Path) -> Backup:
@@ -135,6 +139,11 @@ def load(path: Path) -> Backup:
         data = path.read_bytes()
     except OSError as error:
         raise InvalidArgument(f"{path}: cannot be read ({error.strerror})") from None
+    return decode(data, path)
+
+
+def decode(data: bytes, path: Path) -> Backup:
+    """Decode the backup from `path`. Raises InvalidArgument, like `load`."""
     if data[: len(MAGIC)] != MAGIC:
         raise InvalidArgument(f"{path}: not a backup that `tiflow raft backup` of this version wrote")
     if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
@@ -171,15 +180,23 @@ def newest(backups: Sequence[Backup], *, allow_loss: bool = False) -> Backup:
 
 
 def restore(
-    backup: Backup, backups: Sequence[Backup], directory: Path, *, name: str, members: tuple[str, ...]
+    backup: Backup,
+    backups: Sequence[Backup],
+    directory: Path,
+    *,
+    name: str,
+    members: tuple[str, ...],
+    add_files: Callable[[], None] = lambda: None,
 ) -> Identity:
     """Create the data directory of member `name` of a cluster with `members`, in the state of `backup`.
 
-    Restore all members from the same `backups` before starting any of them. Raises AlreadyExists.
+    Restore all members from the same `backups` before starting any of them. `add_files` writes the external
+    state to the directory. Raises AlreadyExists.
     """
     if directory.exists() and any(directory.iterdir()):
         raise AlreadyExists(f"{directory}: not empty; restore into another data-dir, or remove its contents")
     directory.mkdir(0o700, parents=True, exist_ok=True)
+    add_files()
     write_snapshot(directory / "snapshot", backup.last_index, backup.last_term, backup.state)
     file = JournalFile(directory)
     try:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from pysyncobj import SyncObjConf
 from pysyncobj.transport import Transport
 
-from tiflow.raft.api import StateMachine
+from tiflow.raft.api import ExternalState, StateMachine
 from tiflow.raft.codec import NO_OP, REGULAR, Message
 from tiflow.raft.disk import is_no_space, is_shortage
 from tiflow.raft.journal import ENTRY_BYTES_MAX, Journal
@@ -62,7 +62,9 @@ class Core(Replication):
         timing: Timing,
         limits: Limits,
         wake: Callable[[], None],
+        external: ExternalState | None = None,
     ) -> None:
+        self._external = external or ExternalState()
         self._journal = journal
         self._snapshots = snapshots
         self._machine = machine
@@ -85,6 +87,8 @@ class Core(Replication):
 
         self._init_replication()
         self._keep_from = 0
+        self._needed = 0  # change of the external state that the snapshot which is being written needs
+        self._received: tuple[Peer, int, Snapshot] | None = None  # waits for the external state; sender and term
         self._snapshot_forced = False
         self._snapshot_not_before = 0.0
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
@@ -381,8 +385,12 @@ class Core(Replication):
         raise AssertionError("pysyncobj must not load snapshots")
 
     def _SyncObj__tryLogCompaction(self) -> None:
+        if self._received is not None:
+            received, self._received = self._received, None
+            if received[1] == self.raftCurrentTerm:
+                self._install(*received)
         if self._snapshots.saving:
-            self._snapshots.step(self._on_snapshot_saved, self._on_snapshot_failed, self._wake)
+            self._continue_snapshot()
             return
         covered = self.raftLastApplied - max(self._snapshots.index, 1)
         due = covered >= self._limits.snapshot_entries or self._bytes_since_snapshot >= self._limits.snapshot_bytes
@@ -403,7 +411,12 @@ class Core(Replication):
         except OSError as error:
             self._on_snapshot_failed(error)
             return
-        self._snapshots.step(self._on_snapshot_saved, self._on_snapshot_failed, self._wake)
+        self._needed = self._external.needed(None)
+        self._continue_snapshot()
+
+    def _continue_snapshot(self) -> None:
+        if self._external.require(self._needed):
+            self._snapshots.step(self._on_snapshot_saved, self._on_snapshot_failed, self._wake)
 
     def _first_kept_index(self, index: int) -> int:
         size = 0
@@ -440,6 +453,10 @@ class Core(Replication):
         if index <= self.raftLastApplied:
             self._SyncObj__sendNextNodeIdx(node, reset=True)
             return
+        if self._received is not None and self._received[1] == term and not data:  # a heartbeat
+            self._SyncObj__sendNextNodeIdx(node, snapshot_offset=offset)
+            return
+        self._received = None  # its file is about to be replaced
         if self._journal.space.short or self._disk_stalled:
             return  # the leader starts over when there is room again
         try:
@@ -459,6 +476,9 @@ class Core(Replication):
             log.error("raft_snapshot_rejected", sender=node.id, error=str(result))
         elif result.index > self.raftLastApplied and not self._snapshots.saving:
             # never install an older snapshot: it would remove entries that this member has acknowledged
+            if not self._external.require(self._external.needed(result.body)):
+                self._received = node, term, result
+                return
             self._snapshots.install(result)
             self._adopt(result)
             self._journal.rotate(result.index)

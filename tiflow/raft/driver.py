@@ -20,7 +20,7 @@ import structlog
 from tiflow.errors import FailedPrecondition
 from tiflow.eventloop import TIMER_STEP_S
 from tiflow.raft import copies
-from tiflow.raft.api import Security, StateMachine
+from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import Core
 from tiflow.raft.disk import DiskGuard
@@ -60,8 +60,15 @@ class Driver:
     """
 
     def __init__(
-        self, config: RaftConfig, machine: StateMachine, *, rng: random.Random | None, security: Security | None
+        self,
+        config: RaftConfig,
+        machine: StateMachine,
+        *,
+        rng: random.Random | None,
+        security: Security | None,
+        external: ExternalState | None,
     ) -> None:
+        self._external = external
         config.check()
         self._config = config
         self._machine = machine
@@ -215,6 +222,7 @@ class Driver:
                 ),
                 limits=Limits(snapshot_entries=config.snapshot_entries, snapshot_bytes=config.snapshot_bytes),
                 wake=self._request_tick,
+                external=self._external,
             )
         except Fatal as error:
             self._file.close()

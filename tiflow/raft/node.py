@@ -22,7 +22,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.raft.api import Member, NodeStatus, PeerStatus, Security, StateMachine
+from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import ProposalFailure
 from tiflow.raft.driver import Driver
@@ -64,8 +64,9 @@ class RaftNode(Driver):
         *,
         rng: random.Random | None = None,
         security: Security | None = None,
+        external: ExternalState | None = None,
     ) -> None:
-        super().__init__(config, machine, rng=rng, security=security)
+        super().__init__(config, machine, rng=rng, security=security, external=external)
         self._on_role: list[Callable[[str, int], None]] = []
         self._on_applied: list[Callable[[], None]] = []
         self._published: tuple[str, int] = ("forming", 0)

@@ -30,6 +30,7 @@ from tiflow.spec.views import (
     JobStory,
     JobUpdate,
     MasterInfo,
+    MoveInfo,
     PoolInfo,
     ProjectInfo,
     ScheduleInfo,
@@ -418,6 +419,42 @@ class BackupCluster(Request[bytes], frozen=True):
 
     reads = True
     streams = True
+    state_only: bool = False  #: without the archive and the large checkpoints
+
+
+class MoveMetadata(Request[MoveInfo], frozen=True):
+    """Begin to move archived jobs and checkpoints, or return the progress of that. Repeat it until it is done."""
+
+    to: Text  #: "masters", or the URL of a database
+
+
+# ---- only between masters
+
+
+class ReadArchive(Request[bytes], frozen=True):
+    """Return the next changes in the archive of the master that answers: the parts of an encoded `ArchiveReply`."""
+
+    reads = True
+    streams = True
+    anywhere = True
+    cluster_id: Text
+    after: Count
+
+
+class WriteValue(Request[None], frozen=True):
+    """Store the value of a large checkpoint durably."""
+
+    anywhere = True
+    cluster_id: Text
+    name: Text
+    value: bytes
+
+
+class ReadValue(Request[bytes | None], frozen=True):
+    reads = True
+    anywhere = True
+    cluster_id: Text
+    name: Text
 
 
 METHODS: dict[str, type[Request[Any]]] = {kind.__name__: kind for kind in Request.__subclasses__()}

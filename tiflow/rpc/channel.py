@@ -145,11 +145,11 @@ class MasterChannel:
                     return
 
     def stream(
-        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False
+        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False, limit_s: float | None = STREAM_S_MAX
     ) -> Generator[Reply, None, None]:
         """Yield the messages of a stream until a master ends it.
 
-        If the stream breaks or is silent for long, it is reopened with a new `request()`. Raises the errors of
+        If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
         `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
         """
         search = _Search(self, self.timeout_s)
@@ -157,7 +157,7 @@ class MasterChannel:
             address = search.next_address()
             received, sent = False, request()
             kind = type(sent)
-            call = self._channel(address).unary_stream(api.path(kind))(api.encode_request(sent), timeout=STREAM_S_MAX)
+            call = self._channel(address).unary_stream(api.path(kind))(api.encode_request(sent), timeout=limit_s)
             try:
                 for message in call:
                     received = True

@@ -26,11 +26,14 @@ class Channels:
         self._channels: dict[str, grpc.aio.Channel] = {}  #: address → channel, the least recently used first
         self._old: list[grpc.aio.Channel] = []  #: replaced channels, which may still have calls
 
-    async def ask(self, address: str, request: api.Request[Reply], *, timeout_s: float) -> Reply:
+    async def ask(
+        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
+    ) -> Reply:
         """Send a request to a master and return its reply. Raises grpc.RpcError."""
         kind = type(request)
         return api.decode_reply(
-            kind, await self.forward(address, kind, api.encode_request(request), timeout_s=timeout_s)
+            kind,
+            await self.forward(address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata),
         )
 
     async def forward(
@@ -41,10 +44,14 @@ class Channels:
         reply: bytes = await call(data, timeout=timeout_s, metadata=metadata)
         return reply
 
-    async def stream(self, address: str, request: api.Request[Reply], *, timeout_s: float) -> AsyncIterator[Reply]:
+    async def stream(
+        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
+    ) -> AsyncIterator[Reply]:
         """Like `ask`, for a method that returns a stream of replies."""
         kind = type(request)
-        async for part in self.forward_stream(address, kind, api.encode_request(request), timeout_s=timeout_s):
+        async for part in self.forward_stream(
+            address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata
+        ):
             yield api.decode_reply(kind, part)
 
     def forward_stream(

@@ -18,6 +18,7 @@ from tiflow.sched.commands import (
     CancelJob,
     CancelTasks,
     CloseGroups,
+    DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
@@ -38,6 +39,7 @@ from tiflow.sched.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    WriteCheckpoints,
 )
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import SCHEDULE_SPEC_BYTES_MAX
@@ -90,10 +92,13 @@ def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | No
 
 def ends_work(command: AnyCommand) -> bool:
     """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
+    if type(command) is WriteCheckpoints:
+        return not command.puts
     return type(command.command if type(command) is AskOnce else command) in _ENDING
 
 
 _ENDING = {
+    DeleteArchived,
     CancelJob,
     CancelTasks,
     CloseGroups,

@@ -19,13 +19,14 @@ from tiflow.sched.model import (
     SLOTS_MAX,
     WEIGHT_MAX,
     ItemsRead,
+    Saved,
 )
 from tiflow.spec.model import CRON_CHARS_MAX, TIMEOUT_MS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
-FORMAT: Final = 2
+FORMAT: Final = 3
 RANGES_MAX = 1_000  #: ranges of tasks in one command
 
 Token: TypeAlias = Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -359,6 +360,47 @@ class PruneJobs(Record, frozen=True, tag=25):
     jobs: tuple[tuple[int, int], ...] = ()  #: (uid, mod_revision)
 
 
+class SetStorage(Record, frozen=True, tag=36):
+    """Set where archived jobs and checkpoints are stored. With a database, the masters drop their own. Idempotent."""
+
+    since: ClassVar[int] = 3
+
+    place: str
+    url: str = ""
+    files_from: str = ""  #: see WriteCheckpoints
+
+
+class WriteCheckpoints(Record, frozen=True, tag=37):
+    """Raise the fence of a holder to `attempt`, and write checkpoints. Rejected if the fence is higher. Idempotent
+    until the next write of the same key. See `sched.checkpoints` for two special holders."""
+
+    since: ClassVar[int] = 3
+
+    uid: int
+    holder: str
+    attempt: int
+    puts: tuple[Saved, ...] = ()
+    deletions: tuple[str, ...] = ()  #: keys
+    files_from: str = ""  #: later commands introduce no file with a lower name; "": unchanged
+    fences: dict[str, int] = {}  #: of other holders, when they are imported
+
+
+class ImportJobs(Record, frozen=True, tag=38):
+    """Add rows from a database to the archive of the masters, before that is used. Idempotent by their keys."""
+
+    since: ClassVar[int] = 3
+
+    records: tuple[tuple[int, bytes], ...]  #: uid, and msgpack of `meta.job_records.JobRecord`
+
+
+class DeleteArchived(Record, frozen=True, tag=39):
+    """Delete jobs from the archive of the masters. Idempotent, because uids are not reused."""
+
+    since: ClassVar[int] = 3
+
+    uids: tuple[int, ...]
+
+
 class RestoreJob(Record, frozen=True, tag=26):
     """Restore a job of a lost cluster. The first command has no `spec`: it raises the revision to `revision`, and is
     rejected if this cluster ever had a job. Idempotent by (`cluster_id`, `token`, id)."""
@@ -442,6 +484,10 @@ AnyCommand: TypeAlias = (
     | CancelTasks
     | PruneJobs
     | RestoreJob
+    | SetStorage
+    | WriteCheckpoints
+    | ImportJobs
+    | DeleteArchived
     | StartWorkers
     | StopWorkers
     | AskOnce

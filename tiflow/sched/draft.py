@@ -5,6 +5,7 @@ from typing import Any, TypeAlias, cast
 
 from msgspec import Struct
 
+from tiflow.sched.checkpoint_table import CheckpointChange
 from tiflow.sched.model import (
     Drain,
     Ended,
@@ -18,6 +19,7 @@ from tiflow.sched.model import (
     Pruned,
     ResultRow,
     Retry,
+    Saved,
     Schedule,
 )
 from tiflow.sched.state import ChunkKey, GroupKey, RowKey, State
@@ -37,11 +39,24 @@ class Step(Struct):
     stop: int
 
 
+class ArchiveChange(Struct, frozen=True):
+    """What is added to the archive of the masters for a job, or its deletion. Other threads may read it."""
+
+    uid: int
+    job: State | None = None  #: see `prune.archive_of`
+    events: JobEvents | None = None
+    checkpoints: tuple[Saved, ...] = ()
+    imported: bytes = b""  #: see `ImportJobs`
+    deleted: bool = False
+
+
 class Draft:
     """The changes of a command. Reads include the changes so far; the state does not change before
     `State.commit`."""
 
     __slots__ = (
+        "archived",
+        "checkpoints",
         "closed",
         "deleted_jobs",
         "drains",
@@ -50,6 +65,7 @@ class Draft:
         "events",
         "executors",
         "failures",
+        "files_from",
         "format",
         "groups",
         "jobs",
@@ -67,6 +83,7 @@ class Draft:
         "schedules",
         "state",
         "steps",
+        "storage",
         "touched",
     )
 
@@ -91,6 +108,9 @@ class Draft:
         self.events: dict[int, JobEvents] = {}
         self.steps: list[Step] = []
         self.pruned: list[tuple[Job, Pruned | None]] = []  #: jobs that are only in the database from now on
+        self.storage, self.files_from = state.storage, state.files_from
+        self.archived: list[ArchiveChange] = []
+        self.checkpoints: list[CheckpointChange] = []
         self.persisted = 0  #: new value of `State.persisted`; 0: unchanged
         self.restored_from = ""  #: new value of `State.restored_from`; "": unchanged
         self.revision = 0  #: new revision, if higher than that of the state

@@ -31,7 +31,9 @@ def _caller(command: AnyCommand) -> str:
 def _append(before: JobEvents | None, uid: int, events: list[JobEvent], most: int) -> JobEvents:
     whole = (*(before.events if before else ()), *events)
     omitted = max(0, len(whole) - most)
-    return JobEvents(uid, whole[omitted:], (before.omitted if before else 0) + omitted)
+    return JobEvents(
+        uid, whole[omitted:], (before.omitted if before else 0) + omitted, bool(before and before.archived)
+    )
 
 
 def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> Iterator[tuple[str, str]]:

@@ -5,7 +5,9 @@ A release that changes a limit does so in `admission.LIMITS`; its leader then lo
 apply at the start of a log, and never change.
 """
 
-from tiflow.spec.record import Record
+from typing import Annotated
+
+from tiflow.spec.record import Record, Since
 
 
 class ClusterLimits(Record, frozen=True):
@@ -52,6 +54,12 @@ class ClusterLimits(Record, frozen=True):
     rerun_rows_max: int = 20_000  #: result rows that one RerunLost checks
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
+
+    #: limits of the checkpoints that the masters store: of one job, and of all jobs that are not archived
+    job_checkpoints_max: Annotated[int, Since(3)] = 10_000
+    job_checkpoint_bytes_max: Annotated[int, Since(3)] = 4 << 30
+    job_fences_max: Annotated[int, Since(3)] = 2_000
+    checkpoints_max: Annotated[int, Since(3)] = 1_000_000
 
     events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
     event_chars_max: int = 1_000

@@ -13,6 +13,8 @@ from typing import Any, TypeAlias
 from msgspec import MsgspecError, Struct
 
 from tiflow.errors import Internal, Rejected
+from tiflow.sched.archive import add_archive_changes, delete_archived, import_jobs, set_storage
+from tiflow.sched.checkpoints import write_checkpoints
 from tiflow.sched.commands import (
     FORMAT,
     AddGroup,
@@ -22,6 +24,7 @@ from tiflow.sched.commands import (
     CancelJob,
     CancelTasks,
     CloseGroups,
+    DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
@@ -29,6 +32,7 @@ from tiflow.sched.commands import (
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
+    ImportJobs,
     MarkState,
     PauseJob,
     PauseSchedule,
@@ -44,6 +48,7 @@ from tiflow.sched.commands import (
     SetFormat,
     SetLimits,
     SetProject,
+    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -51,10 +56,11 @@ from tiflow.sched.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    WriteCheckpoints,
     decode_entry,
 )
 from tiflow.sched.digest import next_digest
-from tiflow.sched.draft import Draft
+from tiflow.sched.draft import ArchiveChange, Draft
 from tiflow.sched.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.framework import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.history import add_events
@@ -109,10 +115,12 @@ class Machine:
 
     Attributes:
         state: Read-only. Do not store a reference to it, because `restore` replaces it.
+        on_archived: Receives each change to the archive of the masters, with its number.
     """
 
     def __init__(self) -> None:
         self.state = State()
+        self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
 
     def apply(self, entry: bytes) -> list[Reply]:
         """Apply one log entry. Return one reply per command; errors are replies, too.
@@ -130,7 +138,7 @@ class Machine:
         for command in decoded.commands:
             if isinstance(command, SetFormat):
                 _check_known(command.format)
-        return [_apply_command(state, command) for command in decoded.commands]
+        return [_apply_command(state, command, self.on_archived) for command in decoded.commands]
 
     def snapshot(self) -> Iterator[bytes]:
         """Copy the tables of the state now, and encode them in slices of about 1 ms while the result is iterated."""
@@ -175,13 +183,14 @@ def _mark_state(draft: Draft, _command: MarkState) -> None:
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
 
 
-def _apply_command(state: State, command: AnyCommand) -> Reply:
+def _apply_command(state: State, command: AnyCommand, on_archived: Callable[[int, ArchiveChange], None]) -> Reply:
     state.revision += 1
     draft = Draft(state)
     try:
         value = HANDLERS[type(command)](draft, command)
         settle(draft)
         add_events(draft, command)
+        add_archive_changes(draft)
     except Rejected as error:
         state.digest = next_digest(state, None)
         return Reply(state.revision, error=error)
@@ -193,6 +202,8 @@ def _apply_command(state: State, command: AnyCommand) -> Reply:
     if state.format < FORMAT:
         for record in draft.records():
             clear_newer_fields(record, state.format)
+    for number, change in enumerate(draft.archived, state.archived + 1):
+        on_archived(number, change)
     state.commit(draft)
     state.digest = next_digest(state, draft)
     return Reply(state.revision, value)
@@ -228,6 +239,10 @@ HANDLERS: dict[type, Handler] = {
     CancelTasks: cancel_tasks,
     PruneJobs: prune_jobs,
     RestoreJob: restore_job,
+    SetStorage: set_storage,
+    WriteCheckpoints: write_checkpoints,
+    ImportJobs: import_jobs,
+    DeleteArchived: delete_archived,
     StartWorkers: start_workers,
     StopWorkers: stop_workers,
     AskOnce: ask_once,

@@ -13,7 +13,7 @@ Bit sets are ints: bit i is the i-th task of the record's range.
 
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated, ClassVar, TypeAlias
 
 from msgspec import field
 
@@ -441,6 +441,33 @@ class JobEvents(Record, frozen=True, gc=False):
     uid: int
     events: tuple[JobEvent, ...]  #: oldest first
     omitted: int = 0  #: number of older events that were dropped because the limit was reached
+    archived: Annotated[bool, Since(3)] = False  #: whether the archive of the masters has older events
+
+
+class Storage(Record, frozen=True):
+    """Where archived jobs and checkpoints are stored."""
+
+    since: ClassVar[int] = 3
+
+    place: str = ""  #: MASTERS or DATABASE; "": not decided yet, so in the database that the leader's settings name
+    url: str = ""  #: of the database, for masters whose settings name none
+    revision: int = 0  #: of the command that has set this
+
+
+MASTERS, DATABASE = "masters", "database"
+
+
+class Saved(Record, frozen=True, gc=False):
+    """A checkpoint that the masters store."""
+
+    since: ClassVar[int] = 3
+
+    key: str
+    size: int  #: of the value, in bytes
+    attempt: int  #: that has written it
+    at_ms: Millis  #: wall clock of the leader
+    value: bytes = b""
+    file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
 
 
 class TaskStep(Record, frozen=True, gc=False):

@@ -11,7 +11,7 @@ from tiflow.errors import AlreadyExists, FailedPrecondition
 from tiflow.sched.commands import PruneJobs, RestoreJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import add_job, with_deadlines
-from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, Job, Pruned, job_state
+from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, MASTERS, Job, Pruned, job_state
 from tiflow.sched.state import State
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
@@ -19,6 +19,7 @@ JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are 
 ARCHIVE_ROWS_MAX = 20_000  #: result rows of an archived job
 ARCHIVE_BYTES_MAX = 4 << 20  #: results and errors in these rows
 ARCHIVE_SPECS_BYTES_MAX = 4 << 20  #: specs of added groups in an archived job; others are kept without arguments
+ROWS_PER_JOB = 200  #: a job takes as long to archive as this many result rows
 PRUNE_MAX = 1_000  #: jobs per command
 
 
@@ -28,17 +29,20 @@ def prunable(
     """Return the command that removes what the database has at revision `persisted`; None: nothing can be removed.
     `without`: uids of jobs that are not completely in the database."""
     jobs: list[tuple[int, int]] = []
+    rows = 0
     excess = len(state.jobs) - JOBS_KEPT_MAX
     for uid in state.finished:
         job = state.jobs[state.job_ids[uid]]
         kept = wall_ms - job.ended_at_ms < retention_ms and len(jobs) >= excess
         if kept and job.ended_at_ms > wall_ms:  # by a clock that was ahead; it must not hold up later jobs
             continue
-        if kept or job.mod_revision > persisted or len(jobs) == PRUNE_MAX:
+        if kept or job.mod_revision > persisted or len(jobs) == PRUNE_MAX or rows >= ARCHIVE_ROWS_MAX:
             break
         if uid not in without:
             jobs.append((uid, job.mod_revision))
-    events = next(iter(state.events.values()), None)
+            if state.storage.place == MASTERS:  # `apply` copies them
+                rows += ROWS_PER_JOB + job.result_rows + len(state.checkpoints.of(uid).values)
+    events = None if state.storage.place == MASTERS else next(iter(state.events.values()), None)
     gone = next(iter(state.deleted.values()), None)
     idle = (events is None or events.events[-1].revision > persisted) and (
         gone is None or gone.mod_revision > persisted

@@ -6,11 +6,12 @@ empty tables are omitted: so an older release can read a snapshot that does not 
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
 
+from tiflow.sched.checkpoint_table import CheckpointChange
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     Deleted,
@@ -27,12 +28,14 @@ from tiflow.sched.model import (
     Pruned,
     ResultRow,
     Retry,
+    Saved,
     Schedule,
+    Storage,
     Story,
 )
 from tiflow.sched.state import State
 from tiflow.spec.model import Millis
-from tiflow.spec.record import Record, share_defaults
+from tiflow.spec.record import Record, Since, share_defaults
 
 FRAME_ROWS_MAX = 256
 FRAME_BYTES_MAX = 1 << 20  #: specs and results per frame; a larger row gets its own frame
@@ -50,6 +53,9 @@ class Head(Record, frozen=True):
     next_placement: int
     persisted: int = 0
     pruned_total: int = 0
+    storage: Annotated[Storage, Since(3)] = Storage()
+    archived: Annotated[int, Since(3)] = 0
+    files_from: Annotated[str, Since(3)] = ""
     restored_from: str = ""
     restored_at_ms: Millis = 0
     limits: ClusterLimits = ClusterLimits()
@@ -81,7 +87,15 @@ def encode_state(state: State) -> Iterator[bytes]:
         _Frozen("stories", state.stories.copy(), _value, _story_size),
         _Frozen("pruned", state.pruned.copy(), _value),
     ]
+    for uid, job in state.checkpoints.jobs.items():
+        tables.append(_Frozen("checkpoints", job.values.copy(), _with_key((uid,)), lambda saved: len(saved.value)))
+        tables.append(_Frozen("fences", {uid: job.fences.copy()}, lambda uid, fences: (uid, fences)))
     return _frames(head, tables)
+
+
+def decode_head(data: bytes) -> Head:
+    """Return only the head of an encoded state. Raises ValueError, like `decode_state`."""
+    return msgpack.decode(data[4 : 4 + int.from_bytes(data[:4], "big")], type=tuple[str, tuple[Head]])[1][0]
 
 
 def decode_state(data: bytes) -> State:
@@ -157,8 +171,8 @@ def _pack_result(key: tuple[int, int], value: ResultRow) -> _Row:
     return (*key, value)
 
 
-def _with_key(group: tuple[int, str]) -> Callable[[int, Retry], _Row]:
-    return lambda _index, retry: (*group, retry)
+def _with_key(key: tuple[int | str, ...]) -> Callable[[Any, Record], _Row]:
+    return lambda _, record: (*key, record)
 
 
 def _bit_sets(record: Record, names: tuple[str, ...]) -> dict[str, bytes]:
@@ -263,6 +277,16 @@ def _load_pruned(state: State, rows: list[Any]) -> None:
     state.pruned.update((record.token, record) for record in convert(rows, list[Pruned]))
 
 
+def _load_checkpoints(state: State, rows: list[Any]) -> None:
+    for uid, saved in convert(rows, list[tuple[int, Saved]]):
+        state.checkpoints.write(CheckpointChange(uid, {saved.key: saved}))
+
+
+def _load_fences(state: State, rows: list[Any]) -> None:
+    for uid, fences in convert(rows, list[tuple[int, dict[str, int]]]):
+        state.checkpoints.write(CheckpointChange(uid, fences=dict(fences)))
+
+
 def _ints(sets: dict[str, bytes]) -> dict[str, int]:
     return {name: int.from_bytes(data, "little") for name, data in sets.items()}
 
@@ -284,4 +308,6 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "events": _load_events,
     "stories": _load_stories,
     "pruned": _load_pruned,
+    "checkpoints": _load_checkpoints,
+    "fences": _load_fences,
 }

@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.sched.checkpoint_table import CheckpointTable
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     CHUNK_TASKS,
+    MASTERS,
     Deleted,
     Drain,
     Ended,
@@ -34,6 +36,7 @@ from tiflow.sched.model import (
     ResultRow,
     Retry,
     Schedule,
+    Storage,
     Story,
     TaskStep,
     group_spec,
@@ -86,6 +89,9 @@ class State:
         stories: By job uid, in order of the newest step.
         pruned: By token, in order of pruning.
         persisted: Revision up to which the metadata database is complete.
+        storage: Where archived jobs and checkpoints are stored.
+        archived: Number of changes to the archive of the masters (`sched.archive`).
+        checkpoints, files_from: Checkpoints that the masters store (`sched.checkpoints`).
         pruned_total: Number of jobs that were ever pruned.
         restored_from: Id of the lost cluster whose jobs were restored here; "": none.
         restored_at_ms: Log time at which the restore began. Executors of the lost cluster may still hold leases.
@@ -116,6 +122,10 @@ class State:
         self.stories: dict[int, Story] = {}
         self.pruned: dict[str, Pruned] = {}
         self.persisted = 0
+        self.storage = Storage()
+        self.archived = 0
+        self.checkpoints = CheckpointTable()
+        self.files_from = ""
         self.pruned_total = 0
         self.restored_from = ""
         self.restored_at_ms: Millis = 0
@@ -239,6 +249,10 @@ class State:
         for job in draft.deleted_jobs:
             self._remove_job(job)
             self._note_deletion(job)
+        self.storage, self.files_from = draft.storage, draft.files_from
+        self.archived += len(draft.archived)
+        for change in draft.checkpoints:
+            self.checkpoints.write(change)
         if draft.persisted or draft.restored_from:
             self._write_persisted(draft)
         self._drop_passed_times()
@@ -524,7 +538,7 @@ class State:
             self.pruned_total += 1
             if note is not None:
                 self.pruned[note.token] = note
-        for _ in range(TRIM_MAX):
+        for _ in range(0 if self.storage.place == MASTERS else TRIM_MAX):  # there, events leave with their job
             oldest = next(iter(self.events.values()), None)
             if oldest is None or oldest.events[-1].revision > self.persisted:
                 break

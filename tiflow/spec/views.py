@@ -367,6 +367,7 @@ class MasterInfo(Struct, frozen=True):
     disk_reserve_bytes: int = 0  #: free space below which the master accepts no new work
     differs: str = ""  #: how the state differs from that of the other masters; "" if it does not
     marks: tuple[tuple[int, int], ...] = ()  #: (revision, digest of the state), oldest first, for comparing masters
+    missing: int = 0  #: archived jobs and large checkpoints that are not on its disk yet
     restoring: bool = False  #: whether it leads, but first looks for jobs of a lost cluster in the metadata database
     clock_at_ms: Millis = 0  #: its wall clock when it answered
     master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
@@ -387,6 +388,17 @@ class MetadataInfo(Struct, frozen=True):
     behind: int = 0  #: revisions that the database does not have yet
     error: str = ""
     note: str = ""  #: what the database lacks although it is up to date; "" if nothing is known
+    place: str = ""  #: where archived jobs and checkpoints are stored: masters or database
+    backup_at_ms: Millis = 0  #: time of the newest scheduled backup; 0 if there is none
+    backup_error: str = ""  #: why the last scheduled backup has failed
+
+
+class MoveInfo(Struct, frozen=True):
+    """The progress of `Client.move_metadata`."""
+
+    done: bool = False  #: whether the cluster uses the new place
+    jobs: int = 0  #: archived jobs that were copied so far
+    checkpoints: int = 0  #: checkpoints that were copied so far
 
 
 class ClusterInfo(Struct, frozen=True):

@@ -118,6 +118,9 @@ class MasterMetrics(Collector):
             up = database["state"] == "available"
             yield GaugeMetricFamily("tiflow_metadata_available", "1 if the metadata database answers", int(up))
             yield GaugeMetricFamily("tiflow_metadata_lag", "Revisions that the database lacks", database["behind"])
+        if database.get("backup_at_ms") or database.get("backup_error"):
+            at_s = database["backup_at_ms"] / 1_000
+            yield GaugeMetricFamily("tiflow_backup_timestamp_seconds", "Time of the newest scheduled backup", at_s)
         pruned = self._state().pruned_total
         yield CounterMetricFamily("tiflow_jobs_pruned", "Jobs that are only in the database", pruned)
 

@@ -1,0 +1,108 @@
+"""A master's own copy of the archive: a SQLite file with the tables of the metadata database. All methods block.
+
+One more table lists the job that each change has concerned. So another master gets only the jobs that have changed
+since its own position, with their current rows. These may include later changes, which does no harm: all are
+committed, and it writes them again in order.
+"""
+
+import sqlite3
+from pathlib import Path
+from typing import Any, Final
+
+import sqlalchemy as sa
+from msgspec import Struct
+
+from tiflow.meta import schema
+from tiflow.meta.history import History
+from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
+from tiflow.meta.store import read_projection, upsert
+from tiflow.meta.tables import PROJECTION
+from tiflow.sched.archive import ALL_JOBS
+from tiflow.sched.model import MASTERS
+
+FILE_NAME: Final = "archive.db"
+CHANGES = sa.Table(
+    "changes",
+    sa.MetaData(),
+    sa.Column("number", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("uid", sa.BigInteger, nullable=False),
+)
+
+
+class Page(Struct, frozen=True):
+    """The changes that bring an archive from position `after` to position `to`."""
+
+    after: int
+    to: int
+    changes: tuple[tuple[int, JobRecord], ...] = ()  #: with their numbers, ascending
+
+
+class ArchiveFile:
+    """The archive in a directory; the first write creates it. Methods raise SQLAlchemyError and OSError. One thread
+    may write while others read."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory.resolve() / FILE_NAME
+        self._engine = sa.create_engine(sa.URL.create("sqlite", database=str(self.path)), hide_parameters=True)
+        sa.event.listen(self._engine, "connect", _configure)
+        self._has_tables = False
+        self.history = History(self._engine, MASTERS)
+
+    def position(self) -> int:
+        """Return the number of the last change on disk."""
+        if not self.path.exists():
+            return 0
+        self._create_tables()
+        found = read_projection(self._engine)
+        return 0 if found is None else found[1].revision
+
+    def write(self, page: Page) -> None:
+        """Write a page that begins at the current position, atomically and durably."""
+        self._create_tables()
+        with self._engine.begin() as connection:
+            position = {"id": 1, "cluster_id": MASTERS, "revision": page.to, "pruned": 0}
+            connection.execute(upsert("sqlite", PROJECTION), position)
+            write_records(connection, (record for _, record in page.changes))
+            if page.changes:
+                connection.execute(CHANGES.insert(), [{"number": at, "uid": one.uid} for at, one in page.changes])
+            for number, record in page.changes:
+                if record.uid == ALL_JOBS:
+                    connection.execute(CHANGES.delete().where(CHANGES.c.number < number))
+
+    def read(self, after: int, until: int) -> Page:
+        """Return the first page of the changes between two positions, both of which this archive has reached."""
+        query = sa.select(CHANGES).where(CHANGES.c.number > after, CHANGES.c.number <= until)
+        with self._engine.connect() as connection:
+            connection.exec_driver_sql("BEGIN")  # all queries see the same version
+            rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
+            records = read_records(connection, [row.uid for row in rows], checkpoints=True)
+        changes = tuple((row.number, record) for row, record in zip(rows, records, strict=False))
+        return Page(after, until if len(changes) == len(rows) < PAGE_JOBS else changes[-1][0], changes)
+
+    def set_aside(self) -> None:
+        """Rename the file, and begin an empty archive."""
+        self.close()
+        for suffix in ("-shm", "-wal", ""):
+            if (path := Path(f"{self.path}{suffix}")).exists():
+                path.rename(f"{self.path}.damaged{suffix}")
+        self._has_tables = False
+
+    def close(self) -> None:
+        self._engine.dispose()
+
+    def _create_tables(self) -> None:
+        if not self._has_tables:
+            schema.ensure(self._engine)
+            CHANGES.create(self._engine, checkfirst=True)
+            self._has_tables = True
+
+
+def is_damage(error: BaseException | None) -> bool:
+    """Whether an error means that the file is damaged."""
+    code = getattr(getattr(error, "orig", None), "sqlite_errorcode", 0)
+    return code & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
+def _configure(connection: sqlite3.Connection, _record: Any) -> None:
+    connection.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other
+    connection.execute("PRAGMA synchronous = FULL")
