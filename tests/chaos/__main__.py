@@ -49,7 +49,12 @@ WORK = [str(Path(marks.__file__).parent)]
 MASTERS, EXECUTORS = ["m1", "m2", "m3"], ["e1", "e2"]
 COPY = "copy"  #: an executor with a copied data directory
 HOSTS = MASTERS + EXECUTORS
-CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms", "raft": {"disk-reserve-bytes": 16 * MIB}}
+CONFIG = {
+    "keepalive-ttl": "3s",
+    "keepalive-interval": "300ms",
+    "raft": {"disk-reserve-bytes": 16 * MIB, "snapshot-entries": 500},
+    "metadata": {"retention": "10s"},
+}
 EXECUTOR_CONFIG = {"limits": {"threads": 300}}
 DISK_BYTES = 160 * MIB
 SETTLE_S = 90.0
@@ -319,7 +324,8 @@ def terms_with_two_leaders(cluster: Cluster) -> list[str]:
 @click.command()
 @click.option("--seconds", default=120.0, show_default=True)
 @click.option("--seed", default=0, help="Seed of the choice of faults; 0: a random one.")
-def main(seconds: float, seed: int) -> None:
+@click.option("--metadata", type=click.Choice(["masters", "database"]), default="masters", show_default=True)
+def main(seconds: float, seed: int, metadata: str) -> None:
     enter_own_network()
     seed = seed or random.SystemRandom().randrange(1, 1_000_000)
     console.print(f"seed {seed}")
@@ -334,11 +340,12 @@ def main(seconds: float, seed: int) -> None:
         )
         stack.callback(database.remove)
         database.start()
+        url = database.create_database("tiflow").replace("127.0.0.1", OUTSIDE)
         cluster = stack.enter_context(
             Cluster(
                 executors=2,
                 slots=5,
-                metadata_url=database.create_database("tiflow").replace("127.0.0.1", OUTSIDE),
+                metadata_url=url if metadata == "database" else "",
                 patches=clocks.patches,
                 data_dir=directory,
                 master_config=CONFIG,

@@ -13,7 +13,7 @@ NewCluster = Callable[..., Cluster]
 
 
 def test_all_counts_are_exact_although_a_leader_and_an_executor_die(new_cluster: NewCluster, popen, tmp_path: Path):
-    cluster = new_cluster(executors=2, slots=4, metadata_url=f"sqlite:///{tmp_path / 'metadata.db'}")
+    cluster = new_cluster(executors=2, slots=4)
     options = ["--duration", "1s", "--pause", "60ms", "--workers", "2", "--seed", "1855"]
     running = popen(
         [sys.executable, "-m", "tiflow.chaos", "--addr", f"127.0.0.1:{free_port()}", *options],

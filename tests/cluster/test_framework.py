@@ -9,7 +9,6 @@ import signal
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -26,10 +25,8 @@ IN_CHARGE_S = 2.0
 NewCluster = Callable[..., Cluster]
 
 
-def test_counts_are_exact_whichever_process_dies(new_cluster: NewCluster, tmp_path: Path):
-    # the checkpoints are in a database that all masters share
-    url = f"sqlite:///{tmp_path / 'metadata.db'}"
-    cluster = new_cluster(executors=3, slots=3, metadata_url=url)
+def test_counts_are_exact_whichever_process_dies(new_cluster: NewCluster):
+    cluster = new_cluster(executors=3, slots=3)
     with FakeJob(cluster) as job:
         job.wait_running()
         job.assert_exact()

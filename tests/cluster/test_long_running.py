@@ -22,7 +22,7 @@ NewCluster = Callable[..., Cluster]
 
 
 def test_an_update_with_certificates_changes_only_what_differs(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(executors=1, slots=5, tls=True, metadata_url=f"sqlite:///{tmp_path}/metadata.db")
+    cluster = new_cluster(executors=1, slots=5, tls=True)
     with FakeJob(cluster, **{"worker-count": 2}) as job:
 
         def update(head: str, workers: int) -> str:

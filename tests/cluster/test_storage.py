@@ -130,9 +130,10 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
 
     verified = json.loads(cluster.cli("cluster", "backup", "verify", str(scheduled), "--json").stdout)
     assert (verified["result"], verified["jobs"], verified["archived_jobs"]) == ("ok", 1, 2)
+    address = cluster.addresses["m1"]
     for source in (tmp_path / "offline", tmp_path / "online"):
         shutil.rmtree(cluster.data_dir("m1"))
-        own = "--data-dir", str(cluster.data_dir("m1")), "--advertise-addr", cluster.addresses["m1"], "--name", "m1"
+        own = "--data-dir", str(cluster.data_dir("m1")), "--advertise-addr", address, "--peers", address
         cluster.cli("cluster", "restore", str(source), *own)
         cluster.restart("m1")
         assert contents(client) == expected

@@ -18,6 +18,7 @@ from msgspec.structs import astuple, fields, replace
 
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.admission import admit
+from tiflow.sched.checkpoints import COPIED, IMPORTED
 from tiflow.sched.checks import check
 from tiflow.sched.commands import (
     FORMAT,
@@ -28,6 +29,7 @@ from tiflow.sched.commands import (
     CancelJob,
     CancelTasks,
     CloseGroups,
+    DeleteArchived,
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
@@ -36,6 +38,7 @@ from tiflow.sched.commands import (
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
+    ImportJobs,
     MarkState,
     PauseJob,
     PauseSchedule,
@@ -51,6 +54,7 @@ from tiflow.sched.commands import (
     SetFormat,
     SetLimits,
     SetProject,
+    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -59,6 +63,7 @@ from tiflow.sched.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    WriteCheckpoints,
     decode_entry,
     encode_entry,
 )
@@ -66,6 +71,8 @@ from tiflow.sched.duties import due
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import (
+    DATABASE,
+    MASTERS,
     Deleted,
     Drain,
     Ended,
@@ -79,6 +86,7 @@ from tiflow.sched.model import (
     Pruned,
     ResultRow,
     Retry,
+    Saved,
     Schedule,
     Story,
     job_state,
@@ -259,6 +267,7 @@ class Recorder:
             self.run_step(step)
             self.use_pool(step)
             self.use_framework_jobs(step)
+            self.use_storage(step)
             if step % 12 == 11:
                 self.prune()
         for number in range(12, 20):  # so that the final state contains all kinds of records
@@ -477,6 +486,19 @@ class Recorder:
                 )
             stop = StopWorkers(row.uid, row.attempt, f"many-{(step + 1) % 3}", step % 2, 2, forget=step % 4 != 1)
             self.propose(stop, stop, StopWorkers(row.uid, row.attempt + 1, "one", 0, 1))
+
+    def use_storage(self, step: int) -> None:
+        """The metadata moves from a database to the masters, and jobs write checkpoints."""
+        uids = list(self.machine.state.job_ids)
+        uid, file = uids[step % len(uids)], f"{step:03}-file"
+        puts = Saved("small", 1, 2, self.now_ms, b"v"), Saved("large", 99_999, 2, self.now_ms, file=file)
+        if step == 20:
+            imported = WriteCheckpoints(1, IMPORTED, 0, puts, fences={"": 2})
+            self.propose(SetStorage(DATABASE, "mysql://db", "001"), imported, ImportJobs(((1, b"r"), (uid, b"r"))))
+            self.propose(SetStorage(MASTERS), WriteCheckpoints(uid, COPIED, 1, puts), DeleteArchived((1,)))
+        elif step > 20:
+            write = WriteCheckpoints(uid, "w", 2, puts[step % 2 :], ("small",), f"{step + 1:03}")
+            self.propose(write, replace(write, attempt=1))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

@@ -112,7 +112,7 @@ class Member:
     async def save(self, key: str, value: Any) -> None:
         """Save a checkpoint. It is durable when this method returns.
 
-        All members of the job share the checkpoints. This method waits while the metadata database is unavailable.
+        All members of the job share the checkpoints. This method waits while their storage is unavailable.
 
         Args:
             key: 1 to 255 printable ASCII characters without spaces.

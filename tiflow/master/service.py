@@ -231,7 +231,7 @@ class Service(StateReader):
             if await self.archived(command.job_id) is None:
                 raise job_not_found(command.job_id) from None
             raise FailedPrecondition(
-                f"job {command.job_id} is archived in the metadata database and cannot be retried; submit it again"
+                f"job {command.job_id} is archived and cannot be retried; submit it again"
             ) from None
         leader.wake()
         return job_info(*await self.find(self.state, command.job_id))

@@ -110,8 +110,7 @@ def check_rows_kept(job: Job, row: int) -> None:
     """Raise FailedPrecondition if an archived job had result rows from `row` on that were not kept."""
     if row < job.result_rows:
         raise FailedPrecondition(
-            f"job {job.id} is archived in the metadata database, which has only the first {row} of its "
-            f"{job.result_rows} result rows"
+            f"job {job.id} is in the archive, which has only the first {row} of its {job.result_rows} result rows"
         )
 
 

@@ -214,9 +214,9 @@ def test_a_missing_file():
     [
         ("", "", None),
         ("127.0.0.1:1", "", None),
-        ("127.0.0.1:1,127.0.0.1:2,127.0.0.1:3", "", "is not set, and there are 3 masters"),
+        ("127.0.0.1:1,127.0.0.1:2,127.0.0.1:3", "", None),
         ("127.0.0.1:1,127.0.0.1:2,127.0.0.1:3", "sqlite:////tmp/one", None),
-        ("127.0.0.1:1,b:2,c:3", "", "is not set, and there are 3 masters"),
+        ("127.0.0.1:1,b:2,c:3", "", None),
         ("127.0.0.1:1,b:2,c:3", "sqlite:////tmp/one", "is SQLite, but the masters are on 3 hosts"),
         ("127.0.0.1:1,b:2,c:3", "mysql+pymysql://db/tiflow", None),
     ],

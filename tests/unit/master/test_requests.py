@@ -10,6 +10,7 @@ from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
 from tiflow.master.requests import method_name
 from tiflow.master.service import Service
+from tiflow.master.storage.service import StorageService
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, decode_request
 
 #: requests that may have taken effect when their answer is lost
@@ -24,6 +25,8 @@ WRITES = {
     "DeleteProject",
     "DeleteSchedule",
     "DrainExecutor",
+    "MoveMetadata",
+    "WriteValue",
     "PauseJob",
     "PauseSchedule",
     "PutCheckpoint",
@@ -53,7 +56,7 @@ def test_exactly_these_methods_write():
 def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
     handler = next(
         getattr(desk, method_name(kind))
-        for desk in (Service, FrameworkService, ClusterService)
+        for desk in (Service, FrameworkService, ClusterService, StorageService)
         if hasattr(desk, method_name(kind))
     )
     (promised,) = get_args(kind.__orig_bases__[0])

@@ -96,6 +96,8 @@ class StorageService:
             status["note"] = "it is being moved"
         elif on_masters and self._config.metadata.url:
             status["note"] = status["note"] or IGNORED_URL
+        elif not (self._machine.state.storage.place or self._config.metadata.url):
+            status["note"] = status["note"] or "only this leader has it, until the upgrade is finalized"
         return status | {"backup_at_ms": self.backups.last_at_ms, "backup_error": self.backups.error}
 
     # ---- the leader
