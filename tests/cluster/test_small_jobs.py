@@ -1,5 +1,6 @@
 """What makes single tasks fast, checked by counts and by order instead of by time."""
 
+import gc
 import operator
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 import tiflow
 from tests.cluster.harness import Cluster, eventually
 from tiflow import ids
+from tiflow.client import pool_job
 
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
@@ -32,6 +34,27 @@ def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(clu
 
         assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
         eventually(lambda: client.raft_status(all=False)[0].role == "leader")
+
+
+def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
+    def calls() -> int:
+        gc.collect()
+        return sum(type(one).__name__ == "_CallState" for one in gc.get_objects())
+
+    job, before = cluster.client().run_python("operator:neg", [1]), calls()
+    for _ in range(30):
+        next(job.results())
+
+    eventually(lambda: calls() - before < 10)
+
+
+def test_a_pool_that_was_full_continues(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pool_job, "GROUPS_MAX", 1)
+    pool = cluster.client().executor()
+    try:
+        assert [pool.submit(operator.neg, number).result(30) for number in range(3)] == [0, -1, -2]
+    finally:
+        pool.shutdown(cancel_futures=True)
 
 
 def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):

@@ -391,7 +391,7 @@ class PoolJob:
         return self._closing and not self._sealed
 
     def _has_room(self) -> bool:
-        groups = self._groups.values()
+        groups = [group for group in self._groups.values() if group.futures]  # the next group drops the others
         return len(groups) < GROUPS_MAX and sum(group.bytes for group in groups) < GROUPS_BYTES_MAX
 
     def _collect(self) -> None:

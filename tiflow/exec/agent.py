@@ -29,6 +29,8 @@ from tiflow.exec.outbox import Outbox, Used
 from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
+#: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
+LARGE_BACKLOG, STALE_S = 512, 3.0
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
 #: worker processes of a placement that may die in a row while no task runs; then the next task fails
 DEATHS_BETWEEN_TASKS_MAX = 3
@@ -37,6 +39,7 @@ DEATHS_BETWEEN_TASKS_MAX = 3
 class _Placement(Struct):
     assignment: Assignment
     waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
+    assigned_at: float
     ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
     stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
     revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
@@ -100,7 +103,7 @@ class Agent:
             if assignment.placement not in self._placements and assignment.placement not in reported:
                 waiting = deque(_left(assignment))
                 if waiting:
-                    placement = self._placements[assignment.placement] = _Placement(assignment, waiting)
+                    placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
                     if self.draining or self.unhealthy:  # the leader did not know that yet
                         self._end_waiting(placement, "released")
         return actions + self._fill(now)
@@ -447,12 +450,15 @@ class Agent:
                 if not placement.waiting:
                     placement = next(waiting, None)
         if placement is not None and not actions:
-            self._release_tentative()
+            self._release_backlog(placement, now)
         return actions
 
-    def _release_tentative(self) -> None:
+    def _release_backlog(self, oldest: _Placement, now: float) -> None:
         """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
-        if all(batch is None or batch.reported_index == batch.current for batch in self._batches):
+        if now - oldest.assigned_at > STALE_S and self.waiting_tasks > LARGE_BACKLOG * self._slots:
+            for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
+                self._end_waiting(placement, "released")
+        elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
             for placement in [one for one in self._placements.values() if one.assignment.tentative]:
                 self._end_waiting(placement, "released")
 

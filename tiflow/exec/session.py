@@ -22,7 +22,7 @@ from tiflow import errors
 from tiflow.clock import SystemClock, proven_offset_ms
 from tiflow.eventloop import Wakeup
 from tiflow.exec import convert, journal, reporter
-from tiflow.exec.agent import Agent
+from tiflow.exec.agent import LARGE_BACKLOG, Agent
 from tiflow.exec.journal import Journal
 from tiflow.exec.runner import Runner, now
 from tiflow.ids import new_uid
@@ -41,7 +41,7 @@ GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
-BUSY_TASKS, BUSY_FLUSH_S = 512, 0.02  #: the same while this many tasks per slot wait: each batch costs a commit
+BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
 TTL_S_DEFAULT = 5.0  #: until a leader has sent its TTL
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
@@ -403,7 +403,7 @@ class Session:
             wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
             if outbox.sendable and not self._agent.lapsed:
                 flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
-                if self._agent.waiting_tasks >= BUSY_TASKS * self._agent.slots:
+                if self._agent.waiting_tasks >= LARGE_BACKLOG * self._agent.slots:
                     flush_at = self._flushed_at + BUSY_FLUSH_S
                 if now() >= flush_at:
                     self._flushed_at = now()

@@ -41,6 +41,8 @@ class TaskTimes:
             spec = state.spec_of(state.groups[placement.uid, placement.group])
             if is_small(spec):
                 self._record_small(spec, event.kind == "succeeded" and event.run_us < SHORT_US, state.now_ms)
+            elif event.kind == "released":  # perhaps because the backlog was too large
+                self._mean_us.pop(_key(placement.uid, spec), None)
             elif event.run_us and event.stop > event.start:
                 key, each = _key(placement.uid, spec), event.run_us / (event.stop - event.start)
                 old = self._mean_us.pop(key, each)
@@ -62,6 +64,8 @@ class TaskTimes:
             return 0
         spec = state.spec_of(found)
         if is_small(spec):
+            if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:  # which a placement would end
+                return 0
             runs, at_ms = self._streaks.get(_code(spec), (0, 0))
             # an executor returns only a first attempt if the estimate was wrong; see `Assignment.tentative`
             is_first = found.attempts <= found.running and not any(row.started for row in state.placements_of(uid))

@@ -44,6 +44,17 @@ def test_starts_nothing_without_a_lease():
     assert agent.grant(2.0, now=0.5) == [Run(0, 1, assignment(1, 5), 0, 1, ())]
 
 
+def test_a_large_backlog_of_tasks_that_turn_out_to_be_long_is_released():
+    agent = leased()
+    agent.assign([assignment(1, 512), assignment(2, 1_024, start=512)], now=0.0)
+    agent.grant(10.0, now=1.0)
+    assert reports(agent) == []
+
+    agent.grant(10.0, now=4.0)
+
+    assert reports(agent) == [("released", 1, 1, 512), ("released", 2, 512, 1_024)]
+
+
 def test_a_tentative_task_does_not_wait_behind_a_long_one():
     agent = leased()
     (run,) = agent.assign([assignment(1, 1), assignment(2, 1, tentative=True), assignment(3, 1)], now=0.0)

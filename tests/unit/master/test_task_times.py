@@ -23,9 +23,9 @@ class Stage:
     def apply(self, command):
         return self.machine.apply(commands.join_commands(1, 1, [commands.encode_command(command)]))[0].value
 
-    def submit(self, count=1, function="m:f"):
+    def submit(self, count=1, function="m:f", **fields):
         name = f"j{self.state.revision}"
-        return self.apply(SubmitJob(JobSpec(name, (GroupSpec("g", Python(function), count),)), name, 1)).uid
+        return self.apply(SubmitJob(JobSpec(name, (GroupSpec("g", Python(function), count),), **fields), name, 1)).uid
 
     def place(self, uid, count=1):
         return self.apply(PlaceTasks((Place(uid, "g", 0, count, 1, "u1", self.executor.incarnation),)))[0]
@@ -63,6 +63,7 @@ def test_a_job_of_one_task_has_a_backlog_while_its_function_is_short_in_other_jo
 
     assert stage.backlog(waiting) == SMALL_BACKLOG
     assert stage.backlog(stage.submit(function="m:other")) == stage.backlog(stage.submit(2)) == 0
+    assert stage.backlog(stage.submit(queue_timeout_ms=1_000)) == 0
     if end == "a long task":
         stage.measure(stage.place(stage.submit()), 1, 0, "started")
     elif end == "a pause":
