@@ -116,8 +116,8 @@ def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Clu
     assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
 
 
-def test_a_rolling_upgrade_enables_new_commands_after_the_last_master(new_cluster: Callable[..., Cluster]):
-    cluster = new_cluster(masters=3, executors=1)
+def test_a_rolling_upgrade_can_be_finalized_automatically(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=3, executors=1, master_config={"raft": {"finalize-after": "0s"}})
     for name in ("m1", "m2"):
         cluster.patch(name, NEWER)
         cluster.kill(name, signal.SIGTERM)

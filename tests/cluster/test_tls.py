@@ -93,7 +93,7 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     """This holds also if a follower forwards the call, or if a client claims another name."""
     leader = secure.wait_leader()
     follower = next(name for name in secure.masters if name != leader)
-    eventually(lambda: secure.client().cluster_status().format == FORMAT)
+    assert secure.client().cluster_status().format == FORMAT, "a new cluster has the newest format at once"
     ada, guest = (certificates.issue(secure.certificates, name, [], days=1) for name in ("ada", "guest"))
     forged = ((FORWARDED, follower), (USER, b"ada"))
 

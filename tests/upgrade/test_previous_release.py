@@ -4,6 +4,7 @@ Each release updates this file. A change that breaks these tests would break clu
 need a format (`Since`), and the effect of existing commands must not change.
 """
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,11 +16,14 @@ from threading import Event
 import pytest
 
 import tiflow
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import REPOSITORY, Cluster, eventually
 from tests.golden.test_sched_log import Recorder
 from tests.upgrade.releases import lead, patch, previous
+from tiflow.sched.commands import FORMAT
 
 OFTEN = "import tiflow.master.leader as leader; leader.MARK_EVERY_S = 0.5"
+HOUR_MS = 3_600_000
+LATER = "from tiflow.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
 APPLY = """
 import sys
 from tiflow.sched.commands import FORMAT
@@ -59,9 +63,7 @@ def test_both_releases_apply_a_log_in_the_same_way(old: Path):
 
 def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., Cluster], old: Path):
     format, *_ = applied(old, b"")
-    # the way back is open until the format is raised
-    older = f"{patch(old)}\n{OFTEN}"
-    newer = f"{OFTEN}\nimport tiflow.master.main as main; main.FORMAT = {format}"
+    older, newer = f"{patch(old)}\n{OFTEN}", OFTEN
     cluster = new_cluster(masters=3, executors=2, patches=dict.fromkeys(("m1", "m2", "m3"), older))
     stop = Event()
     with ThreadPoolExecutor() as pool:
@@ -69,18 +71,83 @@ def test_a_rolling_upgrade_and_downgrade_under_load(new_cluster: Callable[..., C
         try:
             for release in (newer, older):
                 for name in cluster.masters:
-                    cluster.patch(name, release)
-                    cluster.kill(name, SIGTERM)
-                    cluster.restart(name)
+                    restart(cluster, name, release)
                     lead(cluster, name)
                     known = newest_mark(cluster)
                     eventually(lambda known=known: newest_mark(cluster) > known, within_s=30)
+                    assert cluster.client().cluster_status().format == format
+                cluster.client().raft_snapshot()  # the other release has to read it
         finally:
             stop.set()
     client = cluster.client()
     states = {client.wait(id, timeout_s=60).state for id in submitted.result()}
     assert states == {"Finished"}
     assert not cluster.crashed()
+    if format < FORMAT:
+        upgrade_and_finalize(cluster, older)
+
+
+def upgrade_and_finalize(cluster: Cluster, older: str) -> None:
+    client, last = cluster.client(), cluster.addresses["m3"]
+    for name in ("m1", "m2"):
+        restart(cluster, name, "")
+    for leader in ("m3", "m1"):
+        lead(cluster, leader)
+        eventually(lambda: f"finalized: master {last} runs an older release;" in finalize(client))
+    cluster.kill("m3", SIGTERM)
+    eventually(lambda: f"finalized: master {last} is unreachable;" in finalize(client))
+    cluster.patch("m3", "")
+    cluster.restart("m3")
+    eventually(lambda: "finalize-upgrade`, or wait 23h59m" in cluster.cli("cluster", "status").stdout, within_s=30)
+
+    eventually(lambda: f"uses format {FORMAT}" in cluster.cli("cluster", "finalize-upgrade").stdout)
+
+    assert (client.cluster_status().upgrade, client.finalize_upgrade()) == (None, FORMAT)
+    restart(cluster, "m3", older)
+    assert cluster.wait_exit("m3") == 5
+    assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
+
+
+def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
+    new_cluster: Callable[..., Cluster], old: Path
+):
+    """With a single master, no process of the new release sees the downgrade."""
+    if applied(old, b"")[0] == FORMAT:
+        pytest.skip("the previous release has the same format")
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": patch(old)})
+
+    def hours_left(at_hour: int) -> int:
+        restart(cluster, "m1", LATER.format(ms=at_hour * HOUR_MS))
+        cluster.wait_leader()
+        upgrade = cluster.client().cluster_status().upgrade
+        return round(upgrade.finalize_in_ms / HOUR_MS) if upgrade else 0
+
+    eventually(lambda: cluster.client().cluster_status().revision)
+    assert [hours_left(0), hours_left(10), hours_left(20)] == [24, 14, 4]
+    restart(cluster, "m1", patch(old))
+    cluster.wait_leader()
+    assert [hours_left(30), hours_left(54)] == [24, 0]
+    eventually(lambda: cluster.client().cluster_status().format == FORMAT)
+
+
+def test_the_previous_release_knows_the_schema_of_the_database(old: Path):
+    ours, theirs = (
+        {file.name for file in tree.glob("tiflow/meta/migrations/versions/*.py")} for tree in (REPOSITORY, old)
+    )
+    assert ours == theirs, "masters migrate at once, which prevents a downgrade; make them wait for the finalization"
+
+
+def restart(cluster: Cluster, name: str, release: str) -> None:
+    cluster.patch(name, release)
+    cluster.kill(name, SIGTERM)
+    cluster.restart(name)
+
+
+def finalize(client: tiflow.Client) -> str:
+    """Return the error of a finalization that must fail."""
+    with pytest.raises(tiflow.FailedPrecondition) as error:
+        client.finalize_upgrade()
+    return str(error.value)
 
 
 def load(client: tiflow.Client, stop: Event) -> Iterator[str]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.cli.backup import restore, save, verify
-from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table
+from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
 from tiflow.cli.raft import diagnose
 
 if TYPE_CHECKING:
@@ -75,6 +75,25 @@ def backup(file: Path, master_addrs: str | None, as_json: bool) -> None:
         save(client.backup(), file, as_json)
 
 
+@cluster.command("finalize-upgrade")
+@client_options
+def finalize_upgrade(master_addrs: str | None, as_json: bool) -> None:
+    """Finalize an upgrade: enable the new features. Masters can no longer go back to the previous release.
+
+    All masters must be running the new release. Without this command, the upgrade is finalized after [raft]
+    finalize-after, 24 hours by default.
+
+    \b
+    Example: tiflow cluster finalize-upgrade
+    """
+    with connect(master_addrs) as client:
+        format = client.finalize_upgrade()
+    if as_json:
+        print_json({"format": format})
+    else:
+        echo(f"the upgrade is final: the cluster uses format {format}")
+
+
 cluster.add_command(restore)
 
 
@@ -98,6 +117,7 @@ def _show(info: "ClusterInfo") -> None:
         [
             ("cluster", info.cluster_id),
             ("revision", f"{info.revision} (format {info.format})"),
+            ("upgrade", _upgrade(info)),
             ("executors", _counts(info.executors) or "none"),
             ("jobs", _counts(info.jobs) or "none"),
             ("archived jobs", info.pruned or ""),
@@ -109,6 +129,16 @@ def _show(info: "ClusterInfo") -> None:
             ("backup failed", database.backup_error),
         ]
     )
+
+
+def _upgrade(info: "ClusterInfo") -> str:
+    from tiflow.spec.upgrade import obstacles
+
+    if (upgrade := info.upgrade) is None:
+        return ""
+    wait = "" if upgrade.finalize_in_ms is None else f", or wait {span(upgrade.finalize_in_ms / 1_000)}"
+    remedy = obstacles(upgrade) or f"run `tiflow cluster finalize-upgrade`{wait}"
+    return f"to format {upgrade.format}, not finalized; {remedy}"
 
 
 def _metadata(info: "ClusterInfo") -> str:

@@ -229,7 +229,7 @@ class Cluster:
         peers = [] if single else ["--peers", self.master_addrs]
         database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
         metadata = ["--metadata-url", f"sqlite:///{database}"] if database.exists() else []
-        return ["master", *own, "--http-addr", child.http, *peers, *metadata]
+        return ["master", *own, "--http-addr", child.http, "--finalize-after", "0s", *peers, *metadata]
 
     def _log_path(self, child: Child) -> Path:
         return self.directory / f"{child.name}.log"

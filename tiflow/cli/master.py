@@ -16,6 +16,11 @@ from tiflow.cli.common import print_json, print_table
     help="Advertise addresses of all masters, including this one. Default: a single master.",
 )
 @click.option(
+    "--finalize-after",
+    metavar="DURATION",
+    help='Time after which an upgrade of all masters is final, or "never". Default: 24h.',
+)
+@click.option(
     "--raft-port",
     type=int,
     metavar="PORT",

@@ -36,7 +36,15 @@ from tiflow.client.results import Collector, Result
 from tiflow.client.schedules import Schedules
 from tiflow.client.submission import check, check_imported, current_directory, python_work
 from tiflow.clock import SystemClock
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed, Unavailable
+from tiflow.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    TaskFailed,
+    Unavailable,
+)
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
@@ -51,6 +59,7 @@ from tiflow.spec.python import calls, reducers
 from tiflow.spec.python.encoding import decode_plain
 from tiflow.spec.sources import with_items
 from tiflow.spec.update import master_of
+from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import (
     ClusterInfo,
     Ended,
@@ -730,6 +739,28 @@ class Client:
             return self._masters.call(api.ClusterStatus())
         except Unavailable:
             return ClusterInfo(masters=self.raft_status())
+
+    def finalize_upgrade(self) -> int:
+        """Finalize an upgrade, if one is pending, and return the format of the log. This enables the new features,
+        and masters can no longer go back to the previous release.
+
+        Raises:
+            FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
+        """
+        try:
+            return self._masters.call(api.FinalizeUpgrade())
+        except FailedPrecondition:
+            # an older master neither knows this request nor passes on the formats of the others
+            masters = [self._ask_format(master) for master in self.raft_status()]
+            if upgrade := pending_upgrade(0, masters):
+                check_ready(upgrade)
+            raise
+
+    def _ask_format(self, master: MasterInfo) -> MasterInfo:
+        if master.reachable and not master.format:
+            with suppress(Unavailable), MasterChannel((master.address,), 2.0, tls=self._tls) as channel:
+                return channel.call(api.RaftStatus())[0]
+        return master
 
     def backup(self) -> Iterator[bytes]:
         """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""

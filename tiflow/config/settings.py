@@ -62,6 +62,11 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     snapshot_entries: int = 50_000
     #: free disk space below which this master accepts no new work and transfers the leadership
     disk_reserve_bytes: int = 64 << 20
+    finalize_after: str = "24h"  #: time after which an upgrade of all masters is final, or "never"
+
+    @property
+    def finalize_after_ms(self) -> int | None:
+        return _finalize_after_ms(self.finalize_after, "raft.finalize-after")
 
     @property
     def heartbeat_ms(self) -> int:
@@ -255,8 +260,8 @@ def load_master(path: str | None, **overrides: Any) -> MasterConfig:
     """Read the settings of a master. `path` None means defaults only.
 
     `overrides` replace settings of the file unless they are None: name, addr, advertise_addr, http_addr, data_dir,
-    peers, raft_port, metadata_url, log_level, log_file, insecure, ca_path, cert_path, key_path. A list may be given
-    as a comma-separated string, or as a sequence of such strings.
+    peers, raft_port, finalize_after, metadata_url, log_level, log_file, insecure, ca_path, cert_path, key_path. A
+    list may be given as a comma-separated string, or as a sequence of such strings.
     """
     config, where = _load(path, MasterConfig, overrides, _MASTER_OVERRIDES)
     return check_master(config, where)
@@ -316,6 +321,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raft=replace(config.raft, peers=peers),
     )
     check_timings(checked, where)
+    _finalize_after_ms(config.raft.finalize_after, where("raft.finalize-after"))
     _check_backoff(config.job_backoff, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
     parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
@@ -326,6 +332,13 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     if (choice := config.metadata.on_lost_data) not in ("refuse", "restore"):
         raise InvalidArgument(f"{where('metadata.on-lost-data')} = {show(choice)}: must be one of refuse, restore")
     return checked
+
+
+def _finalize_after_ms(text: str, key: str) -> int | None:
+    try:
+        return None if text == "never" else parse_duration_ms(text, key, 0, RETENTION_MS_MAX)
+    except InvalidArgument as error:
+        raise InvalidArgument(f'{error}, or "never"') from None
 
 
 def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig:
@@ -467,6 +480,7 @@ _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
     "http_addr": "http-addr",
     "peers": "raft.peers",
     "raft_port": "raft.port",
+    "finalize_after": "raft.finalize-after",
     "metadata_url": "metadata.url",
 }
 _EXECUTOR_OVERRIDES = _SHARED_OVERRIDES | {

@@ -20,12 +20,14 @@ from tiflow.master.requests import Caller
 from tiflow.master.schedules import find_schedule, schedule_info
 from tiflow.master.service import Service
 from tiflow.master.storage.service import StorageService
+from tiflow.master.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.views import executor_info, executor_state
 from tiflow.raft.api import Member, NodeStatus
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.sched.commands import (
+    FORMAT,
     DeleteProject,
     DeleteSchedule,
     DrainExecutor,
@@ -37,6 +39,7 @@ from tiflow.sched.commands import (
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import job_state
 from tiflow.spec.cron import fire_times, next_fire_ms, run_id
+from tiflow.spec.upgrade import pending_upgrade
 from tiflow.spec.views import (
     ClusterInfo,
     ExecutorInfo,
@@ -73,6 +76,7 @@ class ClusterService:
         difference: Callable[[], Difference | None],
         clocks: Clocks,
         storage: StorageService,
+        upgrade_timer: UpgradeTimer,
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -87,6 +91,7 @@ class ClusterService:
         self._difference = difference
         self._clocks = clocks
         self._storage = storage
+        self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self._ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
         return self._result_store
@@ -206,10 +211,11 @@ class ClusterService:
 
     async def raft_status(self, request: api.RaftStatus, caller: Caller) -> list[MasterInfo]:
         """Return the status of this master or of all masters, ordered by name."""
-        masters = [self._own_status()]
-        if request.all:
-            others = [member for member in self._members if member.address != self._address]
-            masters += await asyncio.gather(*map(self.ask_status, others))
+        return await self._ask_masters() if request.all else [self._own_status()]
+
+    async def _ask_masters(self) -> list[MasterInfo]:
+        others = [member for member in self._members if member.address != self._address]
+        masters = [self._own_status(), *await asyncio.gather(*map(self.ask_status, others))]
         return sorted(masters, key=lambda master: master.name)
 
     def _own_status(self) -> MasterInfo:
@@ -223,6 +229,8 @@ class ClusterService:
             marks=tuple((mark.revision, mark.digest) for mark in self._jobs.state.marks),
             missing=self._storage.missing(),
             restoring=self._jobs.restoring,
+            format=FORMAT,
+            finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._clocks.own.now_ms(),
             master_clocks_ms=self._clocks.offsets_ms(),
             executor_clocks_ms=dict(executors[:CLOCKS_SHOWN_MAX]),
@@ -254,6 +262,9 @@ class ClusterService:
             raise InvalidArgument(f"{wanted} is not a master; use one of these addresses: {known}")
         return found[0]
 
+    async def finalize_upgrade(self, request: api.FinalizeUpgrade, caller: Caller) -> int:
+        return await self.upgrade.finalize(caller.name)
+
     async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
         return await self._raft.snapshot()
 
@@ -262,11 +273,13 @@ class ClusterService:
         sessions = self._jobs.leader.sessions
         jobs = Counter(str(job_state(job, state.groups_of(job))) for job in state.jobs.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
+        revision, masters = state.revision, await self._ask_masters()
         return ClusterInfo(
             cluster_id=self._raft.cluster_id,
-            revision=state.revision,
+            revision=revision,
             format=state.format,
-            masters=tuple(await self.raft_status(api.RaftStatus(all=True), caller)),
+            masters=tuple(masters),
+            upgrade=pending_upgrade(state.format, masters),
             executors=dict(sorted(executors.items())),
             jobs=dict(sorted(jobs.items())),
             pruned=state.pruned_total,

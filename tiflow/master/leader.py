@@ -50,7 +50,6 @@ from tiflow.sched.commands import (
     ExpireJob,
     MarkState,
     RegisterExecutor,
-    SetFormat,
     SetLimits,
     TaskEvent,
     TaskEvents,
@@ -182,7 +181,6 @@ class Leader:
                 except Internal as error:  # the next round retries it; continue with the others
                     log.error("command_failed", command=command, reason=str(error))
             await self._firing.fire_due()
-            await self._raise_format(state.format)
             await self._set_limits(state)
             await self._mark_state(loop.time())
             self.orders.send_ended_jobs()
@@ -192,15 +190,8 @@ class Leader:
             else:
                 await self._wait_for_work(loop)
 
-    async def _raise_format(self, format: int) -> None:
-        """Enable new commands once the last master of a rolling upgrade understands them."""
-        understood = self._raft.format_of_all or 0
-        if understood > format:
-            await self._proposer.propose_internal(SetFormat(understood))
-            log.info("format_raised", format=understood)
-
     async def _set_limits(self, state: State) -> None:
-        """Apply the limits of this release once all masters have been upgraded."""
+        """Apply the limits of this release once the upgrade is finalized."""
         if state.limits != LIMITS and state.format == FORMAT:
             await self._proposer.propose_internal(SetLimits(LIMITS))
             log.info("limits_set", limits=LIMITS)

@@ -36,6 +36,7 @@ from tiflow.master.storage.peers import Peers
 from tiflow.master.storage.service import StorageService
 from tiflow.master.storage.values import Values
 from tiflow.master.takeover import lead_unless_data_is_lost, take_over
+from tiflow.master.upgrade import UpgradeTimer
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
@@ -105,6 +106,8 @@ class _Master:
         self.storage = StorageService(
             config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
         )
+        self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after_ms)
+        self.raft.on_applied(self.upgrade_timer.update)
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
 
     async def run(self) -> int:
@@ -130,6 +133,7 @@ class _Master:
             server = self._grpc()
             await self.raft.start()
             stack.push_async_callback(self.raft.stop)
+            self.upgrade_timer.update()
             self.values.open()
             await stack.enter_async_context(self._serve_grpc(server))
             web = await stack.enter_async_context(self._serve_web(listener))
@@ -192,8 +196,9 @@ class _Master:
     async def _lead_term(self, term: int) -> None:
         while self.raft.is_leader and self.raft.term == term:
             self.proposer.begin_term()
-            self.service.restoring = True
             try:
+                await self.upgrade.set_first_format()
+                self.service.restoring = True
                 await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
                 await self.storage.decide()
             except (Unavailable, OutcomeUnknown) as error:
@@ -223,6 +228,7 @@ class _Master:
         )
         self.service.set_leader(leader, archive)
         tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]
+        tasks.append(asyncio.create_task(self.upgrade.run()))
         try:
             for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
                 task.result()
@@ -258,7 +264,9 @@ class _Master:
             difference=lambda: self.comparison.difference,
             clocks=self.clock,
             storage=self.storage,
+            upgrade_timer=self.upgrade_timer,
         )
+        self.upgrade = cluster.upgrade
         others = [member for member in self.members if member.address != self.config.advertise_addr]
         self.comparison = Comparison(
             self.raft, self.machine, others, cluster.ask_status, self.channels, self.copy.after_replaced_state

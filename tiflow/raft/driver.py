@@ -77,6 +77,7 @@ class Driver:
         self._directory = Path(config.data_dir)
         self._members = {member.name: member for member in config.members}
         self._names = tuple(sorted(self._members))
+        self._formats = {config.name: config.format}  # from the last Hello of each member
         self._servicer = RaftServicer()
         self._process = copies.this_process(config.listen_address or self._members[config.name].address)
         self._ticked_at = float("-inf")
@@ -302,6 +303,7 @@ class Driver:
         )
 
     def _after_hello(self) -> None:
+        self._formats |= {name: max(1, hello.format) for name, hello in self._transport.greetings().items()}
         self._try_to_form_cluster()
         self._check_for_lost_entries()
 

@@ -138,7 +138,7 @@ class JournalFile:
         self._preallocate_bytes = preallocate_bytes
         self._segments = self._find()
         self.existed = bool(self._segments)
-        for path in directory.glob("journal-*.tmp"):
+        for path in directory.glob("journal-*.tmp"):  # master/upgrade.py relies on this to detect a downgrade
             path.unlink()
         if not self._segments:
             self._create(1, b"")

@@ -98,11 +98,9 @@ class RaftNode(Driver):
 
     @property
     def format_of_all(self) -> int | None:
-        """The highest command format that all configured members understand, or None unless all are connected."""
-        greetings = self._transport.greetings()
-        if len(greetings) < len(self._members) - 1:
-            return None
-        return min([self._config.format, *(max(1, hello.format) for hello in greetings.values())])
+        """The highest command format that all members understood when they last connected, or None if one of them
+        has not connected since this member started."""
+        return min(self._formats.values()) if len(self._formats) == len(self._members) else None
 
     def on_role(self, callback: Callable[[str, int], None]) -> None:
         """Register a callback for changes of (role, term). The role is "leader" only once `is_leader` is true."""

@@ -404,6 +404,10 @@ class RaftTransfer(Request[MasterInfo], frozen=True):
     to: Text = ""  #: name or address; "": the follower with the most complete log
 
 
+class FinalizeUpgrade(Request[int], frozen=True):
+    """Raise the format of the log to that of the masters' release, if it is lower. Return the format."""
+
+
 class RaftSnapshot(Request[int], frozen=True):
     """Let the master that answers write a snapshot and compact its log. Return the last index in the snapshot."""
 

@@ -56,7 +56,7 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return FailedPrecondition(
             "the server is not a tiflow master, but for example an executor; TIFLOW_MASTER_ADDRS must name the gRPC "
-            "ports of the masters, 10240 by default"
+            "ports of the masters, 10240 by default; or a master has an older release that does not know this request"
         )
     if code is grpc.StatusCode.UNAUTHENTICATED and "host" in details:
         return Unavailable(OTHER_HOST)  # another address may work

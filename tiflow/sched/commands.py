@@ -303,7 +303,7 @@ class UndrainExecutor(Record, frozen=True, tag=13):
 
 
 class SetFormat(Record, frozen=True, tag=20):
-    """Allow commands up to this format. The leader proposes it when all configured masters understand the format; a
+    """Allow commands up to this format. The leader proposes it in a new cluster and to finalize an upgrade; a
     master that does not understand it stops. Idempotent: ignored if the format is lower than the current one."""
 
     format: int

@@ -1,7 +1,7 @@
 """Records, of which the log and snapshots consist, and the format version that introduced each part of them.
 
 Fields with their default value are not written, so older masters can read a record unless it uses a newer command,
-field or value. The leader refuses such records until all masters are upgraded (`check_format`). So a new command,
+field or value. The leader refuses such records until the upgrade is finalized (`check_format`). So a new command,
 field or value has to declare the format that introduced it:
 
     class Limits(Record, frozen=True):
@@ -73,7 +73,8 @@ def check_format(record: Record, format: int) -> None:
     """
     for needed, what, _, _ in _introduced_after(record, format):
         raise FailedPrecondition(
-            f"{what} needs format {needed}, and the cluster has {format} until all masters are upgraded"
+            f"{what} needs format {needed}, and the cluster has {format}; upgrade all masters, then run "
+            "`tiflow cluster finalize-upgrade`"
         )
 
 

@@ -372,6 +372,8 @@ class MasterInfo(Struct, frozen=True):
     clock_at_ms: Millis = 0  #: its wall clock when it answered
     master_clocks_ms: dict[str, int] = {}  #: how far the clocks of the other masters are ahead of its own, by address
     executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
+    format: int = 0  #: newest format of the log that its release supports; 0 if it does not report it
+    finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
 
     @property
     def reachable(self) -> bool:
@@ -401,6 +403,15 @@ class MoveInfo(Struct, frozen=True):
     checkpoints: int = 0  #: checkpoints that were copied so far
 
 
+class UpgradeInfo(Struct, frozen=True):
+    """An upgrade that is not finalized yet. Masters can still go back to the previous release."""
+
+    format: int = 0  #: format of the log after the upgrade
+    old: tuple[str, ...] = ()  #: addresses of the masters that run an older release
+    down: tuple[str, ...] = ()  #: addresses of the masters that cannot be reached
+    finalize_in_ms: int | None = None  #: time until the automatic finalization; None if there is none planned
+
+
 class ClusterInfo(Struct, frozen=True):
     """An overview of the cluster."""
 
@@ -412,6 +423,7 @@ class ClusterInfo(Struct, frozen=True):
     jobs: dict[str, int] = {}  #: number of jobs in each state, without archived ones
     pruned: int = 0  #: number of jobs that were moved to the metadata database
     metadata: MetadataInfo = MetadataInfo()  #: state of the metadata database
+    upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any
 
 
 class Checkpoint(Struct, frozen=True):

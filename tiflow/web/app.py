@@ -63,7 +63,7 @@ class MasterMetrics(Collector):
             ("tiflow_raft_disk_free_bytes", "Free disk space for the log", node.disk.free_bytes),
             ("tiflow_loop_lag_seconds", "Longest delay of the event loop in the last 5 s", self._lag()),
             ("tiflow_revision", "Commands applied", state.revision),
-            ("tiflow_format", "Newest command format that all masters understand", state.format),
+            ("tiflow_format", "Format of the log; rises when an upgrade is finalized", state.format),
             ("tiflow_state_differs", "1 if the state differs from that of other masters", int(self._differs())),
             ("tiflow_spec_bytes", "Size of the specs of all jobs, pools and schedules", state.spec_bytes),
         ):

@@ -94,7 +94,7 @@ def test_each_process_gets_the_addresses_of_the_masters(tmp_path: Path):
 
     addresses = "127.0.0.1:20000,127.0.0.1:20002,127.0.0.1:20004"
     assert master.startswith("master --addr 127.0.0.1:20000 --name m0")
-    assert f"--http-addr 127.0.0.1:20001 --peers {addresses}" in master
+    assert f"--http-addr 127.0.0.1:20001 --finalize-after 0s --peers {addresses}" in master
     assert not any("--metadata-url" in one for one in (master, *others))
     assert f"--join {addresses} --slots 4" in executor
     single = Cluster(tmp_path, _plan(tmp_path / "", 3, 1, 20_000)[:1], 1)

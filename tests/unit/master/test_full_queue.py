@@ -31,7 +31,6 @@ class SlowRaft(LoneRaft):
         self.waiting = 0
         self.refused = 0
         self.cluster_id = "c1"
-        self.format_of_all = None
 
     async def propose(self, entry: bytes) -> Any:
         if self.room <= 0:

@@ -27,6 +27,7 @@ WRITES = {
     "DrainExecutor",
     "MoveMetadata",
     "WriteValue",
+    "FinalizeUpgrade",
     "PauseJob",
     "PauseSchedule",
     "PutCheckpoint",

@@ -73,7 +73,7 @@ def test_a_record_that_does_not_use_a_new_field_can_be_read_without_it():
 @pytest.mark.parametrize(
     ("record", "format", "message"),
     [
-        (Outer((Part(nice=3),)), 2, "Part.nice needs format 2, and the cluster has 1 until all masters are upgraded"),
+        (Outer((Part(nice=3),)), 2, "Part.nice needs format 2, and the cluster has 1; .*cluster finalize-upgrade"),
         (Outer(inner=Part(env={"a": 1})), 2, "Part.env needs format 2"),
         (Outer((Part(), Part("random"))), 3, "Part.name = 'random' needs format 3, and the cluster has 2"),
         (Outer((Added(),)), 4, "Added needs format 4, and the cluster has 3"),

@@ -1,0 +1,31 @@
+"""When an upgrade is finalized automatically. tests/upgrade has the tests with the previous release."""
+
+import pytest
+
+from tiflow.config.settings import load_master
+from tiflow.errors import InvalidArgument
+from tiflow.spec.upgrade import pending_upgrade
+from tiflow.spec.views import MasterInfo, UpgradeInfo
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (MasterInfo(format=4, finalize_in_ms=0), UpgradeInfo(4, finalize_in_ms=0)),
+        (MasterInfo(format=4, finalize_in_ms=7), UpgradeInfo(4, finalize_in_ms=7)),
+        (MasterInfo(format=4, finalize_in_ms=None), UpgradeInfo(4)),
+        (MasterInfo(address="b:1", format=3, finalize_in_ms=0), UpgradeInfo(4, old=("b:1",))),
+        (MasterInfo(address="b:1", role="unreachable", error="refused"), UpgradeInfo(4, down=("b:1",))),
+    ],
+)
+def test_the_automatic_finalization_waits_for_every_master(other: MasterInfo, expected: UpgradeInfo):
+    masters = [MasterInfo(format=4, finalize_in_ms=0), other]
+    assert pending_upgrade(3, masters) == expected
+    assert pending_upgrade(4, masters) is None
+
+
+def test_finalize_after_is_a_duration_or_never():
+    values = [load_master(None, finalize_after=text).raft.finalize_after_ms for text in ("0s", "7d", "never")]
+    assert values == [0, 7 * 86_400_000, None]
+    with pytest.raises(InvalidArgument, match=r'finalize-after = .*soon.*, or "never"'):
+        load_master(None, finalize_after="soon")
