@@ -17,6 +17,7 @@ import pytest
 
 import tiflow
 from tests.cluster.harness import REPOSITORY, Cluster, eventually
+from tests.cluster.test_storage import ARCHIVE_AT_ONCE, LARGE, add_job
 from tests.golden.test_sched_log import Recorder
 from tests.upgrade.releases import lead, patch, previous
 from tiflow.sched.commands import FORMAT
@@ -128,6 +129,22 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     cluster.wait_leader()
     assert [hours_left(30), hours_left(54)] == [24, 0]
     eventually(lambda: cluster.client().cluster_status().format == FORMAT)
+
+
+def test_history_and_checkpoints_of_the_previous_release_are_kept(new_cluster: Callable[..., Cluster], old: Path):
+    cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE, patches={"m1": patch(old)})
+    client = cluster.client()
+    for id in ("active", "archived"):
+        add_job(client, id)
+    client.cancel("archived")
+    eventually(lambda: client.cluster_status().pruned == 1)
+
+    restart(cluster, "m1", "")
+    client.finalize_upgrade()
+    eventually(lambda: client.cluster_status().metadata.place == "masters")
+
+    assert (client.get("archived").state, len(list(client.events("archived")))) == ("Canceled", 73)
+    assert [client.checkpoints("active").get(key) for key in ("small", "large", "no")] == [b"active", LARGE, None]
 
 
 def test_the_previous_release_knows_the_schema_of_the_database(old: Path):
