@@ -35,6 +35,7 @@ __all__ = [
     "Explanation",
     "FailedPrecondition",
     "GroupProgress",
+    "HoldInfo",
     "Internal",
     "InvalidArgument",
     "JobChange",

@@ -20,11 +20,12 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def new_cluster() -> Iterator[Callable[..., Cluster]]:
-    """A function that starts a cluster for this test only: new_cluster(masters=1, executors=1)."""
+    """A function that starts a cluster for this test only: new_cluster(masters=1, executors=1). It also
+    starts a cluster whose data the test has `prepared`."""
     with ExitStack() as stack:
 
-        def start(**options: Any) -> Cluster:
-            return stack.enter_context(Cluster(**options))
+        def start(prepared: Cluster | None = None, **options: Any) -> Cluster:
+            return stack.enter_context(prepared or Cluster(**options))
 
         yield start
 

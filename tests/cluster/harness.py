@@ -238,6 +238,7 @@ class Cluster:
             process.start()
         if self.masters:
             self.wait_leader()
+        if self.masters and self.executors:
             self.wait_executors(len(self.executors))
 
     def stop(self) -> None:

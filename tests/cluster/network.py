@@ -41,13 +41,28 @@ class Network:
         _run(f"ip link add {BRIDGE} type bridge")
         _run(f"ip addr add {OUTSIDE}/24 dev {BRIDGE}")
         _run(f"ip link set {BRIDGE} up")
+        self._hosts = len(names)
         for name, address in self.addresses.items():
-            _run(f"ip netns add {name}")
-            _run(f"ip link add v-{name} type veth peer name eth0 netns {name}")
-            _run(f"ip link set v-{name} master {BRIDGE} up")
-            _run(f"ip -n {name} addr add {address}/24 dev eth0")
-            _run(f"ip -n {name} link set eth0 up")
-            _run(f"ip -n {name} link set lo up")
+            self._add(name, address)
+
+    def _add(self, name: str, address: str) -> None:
+        _run(f"ip netns add {name}")
+        _run(f"ip link add v-{name} type veth peer name eth0 netns {name}")
+        _run(f"ip link set v-{name} master {BRIDGE} up")
+        _run(f"ip -n {name} addr add {address}/24 dev eth0")
+        _run(f"ip -n {name} link set eth0 up")
+        _run(f"ip -n {name} link set lo up")
+
+    def unplug(self, name: str) -> None:
+        """Remove a host from the network for good. Its connections stay open for the other side."""
+        _run(f"ip link del v-{name}")
+        _run(f"ip netns del {name}")
+
+    def replace(self, name: str) -> None:
+        """Give the name of an unplugged host to a new host with another address."""
+        self._hosts += 1
+        self.addresses[name] = f"{SUBNET}.{self._hosts}"
+        self._add(name, self.addresses[name])
 
     def on(self, name: str) -> list[str]:
         """Return the command prefix that runs a command on the host."""

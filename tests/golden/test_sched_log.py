@@ -52,6 +52,7 @@ from tiflow.sched.commands import (
     RetryTasks,
     RewindSchedule,
     SetFormat,
+    SetHold,
     SetLimits,
     SetProject,
     SetStorage,
@@ -279,6 +280,9 @@ class Recorder:
             self.use_framework_jobs(step)
             self.run_step(step)
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
+        for left_ms in (0, 7_000):
+            self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
+            self.propose(SetHold(left_ms, counts_down=self.machine.state.revision), SetHold(0, counts_down=1))
 
     def set_limits_and_restore(self) -> None:
         """Set other limits, and restore a job of a lost cluster."""

@@ -11,7 +11,7 @@ from tiflow.client import public
 
 ROOT = Path(__file__).parents[2]
 NAMES = """
-    AlreadyExists BrokenPool Client ClusterInfo ExecutorInfo Explanation FailedPrecondition GroupProgress
+    AlreadyExists BrokenPool Client ClusterInfo ExecutorInfo Explanation FailedPrecondition GroupProgress HoldInfo
     Internal InvalidArgument JobChange JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobStory Limits LogChunk
     MoveInfo
     MasterInfo MemberInfo NotFound OutcomeUnknown PermissionDenied PlacementPolicy PoolExecutor PoolOptions

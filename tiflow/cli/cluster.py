@@ -11,7 +11,7 @@ from tiflow.cli.common import ago, client_options, connect, echo, print_fields, 
 from tiflow.cli.raft import diagnose
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import ClusterInfo
+    from tiflow.spec.views import ClusterInfo, HoldInfo
 
 
 @click.group()
@@ -97,6 +97,45 @@ def finalize_upgrade(master_addrs: str | None, as_json: bool) -> None:
 cluster.add_command(restore)
 
 
+@cluster.command()
+@click.argument("duration")
+@click.option("--new-masters", metavar="HOST:PORT,...", multiple=True, help="Addresses of the future masters.")
+@client_options
+def hold(duration: str, new_masters: tuple[str, ...], master_addrs: str | None, as_json: bool) -> int:
+    """Keep tasks running while all masters are stopped.
+
+    For DURATION (at most 1h), executors keep their tasks without a leader, and no master places them elsewhere, even
+    if their machine dies. A hold can be extended, but not ended early. The exit code is 1 if an executor has not
+    confirmed it within 10 s.
+
+    \b
+    Example: tiflow cluster hold 10m --new-masters ip0:10240,ip1:10240,ip2:10240
+    """
+    from tiflow.errors import InvalidArgument
+    from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
+    from tiflow.values import parse_duration_ms
+
+    duration_ms = parse_duration_ms(duration, "DURATION")
+    if not HOLD_MS_MIN <= duration_ms <= HOLD_MS_MAX:
+        raise InvalidArgument(f"DURATION = {duration}: must be between 1s and 1h")
+    with connect(master_addrs) as client:
+        info = client.hold(duration_ms / 1_000, new_masters=new_masters)
+    if as_json:
+        print_json(info)
+    else:
+        print_fields(_hold_fields(info))
+    return 1 if info.unconfirmed else 0
+
+
+def _hold_fields(info: "HoldInfo") -> list[tuple[str, str]]:
+    names = ", ".join(info.unconfirmed)
+    return [
+        ("hold", f"executors keep their tasks for {info.left_s:.0f} s without a leader"),
+        ("new masters", ", ".join(info.new_masters)),
+        ("not confirmed", names and f"{names} (not connected, or of an older release); their tasks may be stopped"),
+    ]
+
+
 def _show(info: "ClusterInfo") -> None:
     print_table(
         ("MASTER", "ADDRESS", "ROLE", "TERM", "APPLIED"),
@@ -119,6 +158,7 @@ def _show(info: "ClusterInfo") -> None:
             ("revision", f"{info.revision} (format {info.format})"),
             ("upgrade", _upgrade(info)),
             ("executors", _counts(info.executors) or "none"),
+            *(_hold_fields(info.hold) if info.hold else ()),
             ("jobs", _counts(info.jobs) or "none"),
             ("archived jobs", info.pruned or ""),
             ("metadata", _metadata(info)),

@@ -65,6 +65,7 @@ from tiflow.spec.views import (
     Ended,
     ExecutorInfo,
     Explanation,
+    HoldInfo,
     JobChange,
     JobEvent,
     JobInfo,
@@ -75,7 +76,7 @@ from tiflow.spec.views import (
     MoveInfo,
     TaskInfo,
 )
-from tiflow.values import parse_addresses
+from tiflow.values import parse_addresses, split_commas
 
 DEFAULT_MASTER_ADDRS = "127.0.0.1:10240"
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
@@ -780,6 +781,32 @@ class Client:
         check_type("to", to, str)
         while not (progress := self._masters.call(api.MoveMetadata(to))).done:
             on_progress(progress)
+
+    def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 10.0) -> HoldInfo:
+        """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.
+
+        A hold can be extended, but not ended early. The tasks of a machine that dies meanwhile wait for its end.
+
+        Args:
+            duration_s: Duration from now, at most one hour.
+            new_masters: Further addresses at which executors look for masters.
+            wait_s: Time limit for executors to confirm the hold. Those of older releases never do.
+
+        Raises:
+            FailedPrecondition: The hold was over before all executors had confirmed it.
+        """
+        check_type("duration_s", duration_s, float)
+        check_type("wait_s", wait_s, float)
+        low_s, high_s = api.HOLD_MS_MIN // 1_000, api.HOLD_MS_MAX // 1_000
+        if not low_s <= duration_s <= high_s:
+            raise InvalidArgument(f"duration_s = {duration_s:g}: must be between {low_s} and {high_s}")
+        self._masters.call(api.HoldCluster(round(duration_s * 1_000), tuple(split_commas(new_masters))))
+        until_s = time.monotonic() + wait_s
+        while (hold := self._masters.call(api.ClusterStatus()).hold) is not None:
+            if not hold.unconfirmed or time.monotonic() >= until_s:
+                return hold
+            time.sleep(0.2)
+        raise FailedPrecondition(f"the hold of {duration_s:g} s ended before it was confirmed; use a longer one")
 
     def transfer_leadership(self, to: str = "") -> str:
         """Transfer the leadership to another master, and return the address of the new leader.

@@ -34,6 +34,7 @@ from tiflow.spec.views import ClusterInfo as ClusterInfo
 from tiflow.spec.views import ExecutorInfo as ExecutorInfo
 from tiflow.spec.views import Explanation as Explanation
 from tiflow.spec.views import GroupProgress as GroupProgress
+from tiflow.spec.views import HoldInfo as HoldInfo
 from tiflow.spec.views import JobChange as JobChange
 from tiflow.spec.views import JobEvent as JobEvent
 from tiflow.spec.views import JobInfo as JobInfo

@@ -27,7 +27,7 @@ class Masters:
     def follow(self, leader: str, addresses: Sequence[str]) -> None:
         """Direct calls to `leader`, which the session has found. `addresses`: all masters."""
         self._leader = leader
-        self._addresses = list(dict.fromkeys([*self._addresses, *addresses]))
+        self._addresses = list(addresses)
 
     async def call(self, request: Request[Reply], *, timeout_s: float = TIMEOUT_S) -> Reply:
         """Call the leader. Raises the error of the master, or, if it does not reply, Unavailable, or OutcomeUnknown

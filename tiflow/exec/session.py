@@ -122,6 +122,8 @@ class Session:
         self._rng = rng
         self._tls = tls
         self._masters = list(join)
+        self._announced: set[str] = set()  #: masters according to the last welcome
+        self._hold = pb.Hold()  #: of the last grant
         self._hint = ""  #: address of the leader according to another master; "": unknown
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
@@ -150,7 +152,8 @@ class Session:
         while not self._closing:
             if self._agent.lapsed:
                 await self._start_incarnation()
-            address = self._hint or self._masters[turn % len(self._masters)]
+            masters = list(dict.fromkeys([*self._masters, *self._hold.masters]))
+            address = self._hint or masters[turn % len(masters)]
             turn += 0 if self._hint else 1
             self._hint = ""
             try:
@@ -167,7 +170,7 @@ class Session:
                 self._log_failure(address, str(disconnect), failures)
                 if isinstance(disconnect, _Unreachable):
                     self._unreachable[address] = now()
-                    turn += self._masters[turn % len(self._masters)] == address  # try another one first
+                    turn += masters[turn % len(masters)] == address  # try another one first
             if not self._closing:
                 await asyncio.sleep(self._backoff_s(failures))
 
@@ -202,6 +205,7 @@ class Session:
         await self._runner.all_killed()
         log.warning("lease_lost", incarnation=self._incarnation)
         self._agent.begin_incarnation()
+        self._hold.revision = 0  # its long lease has ended, too
         self._old_journal = journal.read(self._journal.path)  # tasks that ended in time may still count
         self._incarnation = 0
         self._boot_id = new_uid(self._rng)
@@ -348,13 +352,15 @@ class Session:
         self._incarnation = welcome.incarnation
         self._ttl_s = welcome.ttl_ms / 1_000
         self._keepalive_s = welcome.keepalive_ms / 1_000
-        self._masters = list(dict.fromkeys([*self._masters, *welcome.masters]))
+        # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
+        former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
+        self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
         self._received_at = now()
         self._runner.cluster = {
             "TIFLOW_CLUSTER_ID": welcome.cluster_id,
             "TIFLOW_MASTER_ADDRS": ",".join(welcome.masters or self._masters),
         }
-        self._runner.members.masters.follow(address, welcome.masters)
+        self._runner.members.masters.follow(address, self._masters)
         self._runner.members.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
@@ -422,7 +428,7 @@ class Session:
         self._seq += 1
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
-        beat.clock_offset_ms = self._clock_offset_ms
+        beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:
@@ -466,7 +472,8 @@ class Session:
                 sent = self._sent.get(message.lease_grant.seq)
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
-                    self._runner.do(self._agent.grant(sent + self._ttl_s, now()))
+                    self._hold.CopyFrom(message.lease_grant.hold)
+                    self._runner.do(self._agent.grant(sent + max(self._ttl_s, self._hold.ttl_ms / 1_000), now()))
                     self._compare_clock(message.lease_grant.wall_ms, sent)
             case "assignments":
                 self._check_term(message.assignments.term)

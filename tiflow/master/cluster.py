@@ -13,6 +13,7 @@ from tiflow import __version__
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
 from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
+from tiflow.master.leases import margin_s
 from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
@@ -33,6 +34,7 @@ from tiflow.sched.commands import (
     DrainExecutor,
     PauseSchedule,
     PutSchedule,
+    SetHold,
     TriggerSchedule,
     UndrainExecutor,
 )
@@ -50,6 +52,7 @@ from tiflow.spec.views import (
     ProjectInfo,
     ScheduleInfo,
 )
+from tiflow.values import normal_address
 
 PEER_TIMEOUT_S = 1.0
 TIMES_MAX = 100
@@ -265,6 +268,11 @@ class ClusterService:
     async def finalize_upgrade(self, request: api.FinalizeUpgrade, caller: Caller) -> int:
         return await self.upgrade.finalize(caller.name)
 
+    async def hold_cluster(self, request: api.HoldCluster, caller: Caller) -> None:
+        masters = tuple(normal_address(address, "new-masters") for address in request.new_masters)
+        margin_ms = round(margin_s(request.duration_ms / 1_000) * 1_000)
+        await self._proposer.propose(SetHold(request.duration_ms + margin_ms, masters))
+
     async def raft_snapshot(self, request: api.RaftSnapshot, caller: Caller) -> int:
         return await self._raft.snapshot()
 
@@ -273,6 +281,7 @@ class ClusterService:
         sessions = self._jobs.leader.sessions
         jobs = Counter(str(job_state(job, state.groups_of(job))) for job in state.jobs.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
+        hold = self._jobs.leader.hold.info(state, sessions, asyncio.get_running_loop().time())
         revision, masters = state.revision, await self._ask_masters()
         return ClusterInfo(
             cluster_id=self._raft.cluster_id,
@@ -280,6 +289,7 @@ class ClusterService:
             format=state.format,
             masters=tuple(masters),
             upgrade=pending_upgrade(state.format, masters),
+            hold=hold,
             executors=dict(sorted(executors.items())),
             jobs=dict(sorted(jobs.items())),
             pruned=state.pruned_total,

@@ -28,6 +28,7 @@ from tiflow.master.clients import Clients
 from tiflow.master.events import task_event
 from tiflow.master.faults import Faults
 from tiflow.master.firing import Firing
+from tiflow.master.hold import HoldTimer
 from tiflow.master.items import ItemReader
 from tiflow.master.leases import Leases
 from tiflow.master.members import MemberTracker
@@ -105,6 +106,7 @@ class Leader:
         self._masters = masters
         self._archive = archive
         self._leases = Leases(ttl_s)
+        self.hold = HoldTimer(self._leases)
         self.clients = Clients(asyncio.get_running_loop().time)
         self.waits = Waits(raft.cluster_id, asyncio.get_running_loop().time)
         self.watchers = Watchers()
@@ -114,7 +116,7 @@ class Leader:
         self._paused = paused
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._faults = Faults(proposer)
-        self._grants: list[tuple[Session, int]] = []
+        self._grants: list[tuple[Session, int, pb.Hold | None]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn)
@@ -168,6 +170,8 @@ class Leader:
     async def _schedule(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
+            if progress := self.hold.progress(self._machine.state, loop.time()):
+                await self._proposer.propose_internal(progress)
             state = self._machine.state
             now_ms = self._proposer.now_ms()
             expired = [
@@ -420,7 +424,8 @@ class Leader:
             if kind == "heartbeat":
                 session.take_heartbeat(message.heartbeat, loop.time())
                 if self._leases.grant(session.executor_uid, session.incarnation, loop.time()):
-                    self._grants.append((session, message.heartbeat.seq))
+                    hold = self.hold.grant(self._machine.state, loop.time())
+                    self._grants.append((session, message.heartbeat.seq, hold))
                     self._grants_wait.set()
             elif kind == "events":
                 if len(pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
@@ -544,8 +549,9 @@ class Leader:
             grants, self._grants = self._grants, []
             await self._raft.barrier()
             wall_ms = self._proposer.wall_ms()
-            for session, seq in grants:
-                session.send(pb.LeaderMessage(lease_grant=pb.LeaseGrant(seq=seq, term=self.term, wall_ms=wall_ms)))
+            for session, seq, hold in grants:
+                grant = pb.LeaseGrant(seq=seq, term=self.term, wall_ms=wall_ms, hold=hold)
+                session.send(pb.LeaderMessage(lease_grant=grant))
 
 
 def _wrong_cluster(own: str, other: str) -> str:

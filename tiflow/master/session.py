@@ -37,6 +37,7 @@ class Session:
         self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
+        self.hold = 0  #: revision of the hold that the executor has confirmed
         self.jobs: set[int] = set()  #: uids of unfinished jobs whose tasks were sent to this executor
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
@@ -57,6 +58,7 @@ class Session:
         """Record what a heartbeat says about the executor."""
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
+        self.hold = beat.hold
         if abs(self.clock_offset_ms) > OFFSET_MS_MAX and now_s >= self._warn_at_s:
             self._warn_at_s = now_s + CLOCK_WARNING_S
             log.warning(

@@ -39,6 +39,7 @@ from tiflow.spec.views import (
 
 SERVICE = "tiflow.v1.Tiflow"  #: name of the gRPC service
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
+HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 
 Reply = TypeVar("Reply")
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -406,6 +407,13 @@ class RaftTransfer(Request[MasterInfo], frozen=True):
 
 class FinalizeUpgrade(Request[int], frozen=True):
     """Raise the format of the log to that of the masters' release, if it is lower. Return the format."""
+
+
+class HoldCluster(Request[None], frozen=True):
+    """Begin or extend a hold. ClusterStatus shows which executors have not confirmed it yet."""
+
+    duration_ms: Annotated[Millis, Meta(ge=HOLD_MS_MIN, le=HOLD_MS_MAX)]
+    new_masters: Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta(max_length=16)] = ()
 
 
 class RaftSnapshot(Request[int], frozen=True):

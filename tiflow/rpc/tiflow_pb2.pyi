@@ -99,16 +99,18 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: _Optional[bool] = ..., draining: _Optional[bool] = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: _Optional[bool] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     UNHEALTHY_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
     CLOCK_OFFSET_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
     stuck: str
     clock_offset_ms: int
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ...) -> None: ...
+    hold: int
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes")
@@ -372,14 +374,26 @@ class EventsAck(_message.Message):
     def __init__(self, seq: _Optional[int] = ...) -> None: ...
 
 class LeaseGrant(_message.Message):
-    __slots__ = ("seq", "term", "wall_ms")
+    __slots__ = ("seq", "term", "wall_ms", "hold")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     wall_ms: int
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ...) -> None: ...
+    hold: Hold
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ...) -> None: ...
+
+class Hold(_message.Message):
+    __slots__ = ("revision", "ttl_ms", "masters")
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    MASTERS_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    ttl_ms: int
+    masters: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, revision: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Deleted(_message.Message):
     __slots__ = ("job_uids", "groups")

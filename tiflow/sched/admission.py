@@ -31,6 +31,7 @@ from tiflow.sched.commands import (
     RegisterExecutor,
     RestoreJob,
     RetryTasks,
+    SetHold,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -109,6 +110,7 @@ _ENDING = {
     ExpireExecutor,
     ExpireJob,
     PruneJobs,
+    SetHold,  # to move the cluster to larger disks
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }

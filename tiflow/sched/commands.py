@@ -302,6 +302,17 @@ class UndrainExecutor(Record, frozen=True, tag=13):
     name: Id
 
 
+class SetHold(Record, frozen=True, tag=45):
+    """Begin or extend a hold or, with `counts_down`, record how much of it is left; 0 ends it. Idempotent: times are
+    not added up, and a countdown is ignored if the hold has been extended since."""
+
+    since: ClassVar[int] = 3
+
+    left_ms: Millis
+    masters: tuple[str, ...] = ()  #: see `Hold`; (): unchanged
+    counts_down: int = 0  #: `Hold.revision` as read by the leader
+
+
 class SetFormat(Record, frozen=True, tag=20):
     """Allow commands up to this format. The leader proposes it in a new cluster and to finalize an upgrade; a
     master that does not understand it stops. Idempotent: ignored if the format is lower than the current one."""
@@ -477,6 +488,7 @@ AnyCommand: TypeAlias = (
     | DrainExecutor
     | UndrainExecutor
     | SetFormat
+    | SetHold
     | SetLimits
     | MarkState
     | AddGroup

@@ -68,6 +68,7 @@ class Draft:
         "files_from",
         "format",
         "groups",
+        "hold",
         "jobs",
         "limits",
         "marks",
@@ -90,6 +91,7 @@ class Draft:
     def __init__(self, state: State) -> None:
         self.state = state
         self.format, self.limits, self.marks = state.format, state.limits, state.marks
+        self.hold = state.hold
         self.next_placement = state.next_placement
         self.jobs: dict[str, Job] = {}
         self.groups: dict[GroupKey, Group] = {}

@@ -46,6 +46,7 @@ from tiflow.sched.commands import (
     RetryTasks,
     RewindSchedule,
     SetFormat,
+    SetHold,
     SetLimits,
     SetProject,
     SetStorage,
@@ -64,6 +65,7 @@ from tiflow.sched.draft import ArchiveChange, Draft
 from tiflow.sched.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.framework import ask_once, start_workers, stop_workers, update_job
 from tiflow.sched.history import add_events
+from tiflow.sched.hold import set_hold
 from tiflow.sched.jobs import (
     cancel_job,
     delete_job,
@@ -232,6 +234,7 @@ HANDLERS: dict[type, Handler] = {
     DrainExecutor: drain_executor,
     UndrainExecutor: undrain_executor,
     SetFormat: _set_format,
+    SetHold: set_hold,
     SetLimits: _set_limits,
     MarkState: _mark_state,
     AddGroup: add_group,

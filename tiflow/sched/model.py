@@ -350,6 +350,14 @@ class Drain(Record, frozen=True, gc=False):
     mod_revision: int = 0
 
 
+class Hold(Record, frozen=True):
+    """Executors keep their tasks without a leader, and their leases do not expire."""
+
+    revision: int  #: revision at which it began or was last extended
+    left_ms: Millis  #: time for which a new leader must not expire any lease
+    masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
+
+
 class ResultRow(Record, frozen=True, gc=False):
     """The outcome of tasks [start, stop) of a group. The rows of a job are numbered in order of arrival, so the
     position of a reader is one number."""

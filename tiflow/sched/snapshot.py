@@ -20,6 +20,7 @@ from tiflow.sched.model import (
     Executor,
     Failures,
     Group,
+    Hold,
     Job,
     JobEvents,
     Mark,
@@ -61,6 +62,7 @@ class Head(Record, frozen=True):
     limits: ClusterLimits = ClusterLimits()
     digest: int = 0
     marks: tuple[Mark, ...] = ()
+    hold: Annotated[Hold | None, Since(3)] = None
 
 
 def encode_state(state: State) -> Iterator[bytes]:

@@ -27,6 +27,7 @@ from tiflow.sched.model import (
     Executor,
     Failures,
     Group,
+    Hold,
     Job,
     JobEvents,
     Mark,
@@ -70,6 +71,7 @@ class State:
     Attributes:
         format: Format that all masters support.
         limits: Current limits of the cluster.
+        hold: The current hold; None: there is none.
         digest: Digest of all applied commands.
         marks: Digests at the revisions where the masters compare them, oldest first.
         revision: Number of applied commands.
@@ -100,6 +102,7 @@ class State:
     def __init__(self) -> None:
         self.format = 1
         self.limits = ClusterLimits()
+        self.hold: Hold | None = None
         self.digest = 0
         self.marks: tuple[Mark, ...] = ()
         self.revision = 0
@@ -207,6 +210,7 @@ class State:
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
         self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
+        self.hold = draft.hold
         self.next_placement = draft.next_placement
         for job in draft.jobs.values():
             self._write_job(replace(job, mod_revision=revision))

@@ -412,6 +412,14 @@ class UpgradeInfo(Struct, frozen=True):
     finalize_in_ms: int | None = None  #: time until the automatic finalization; None if there is none planned
 
 
+class HoldInfo(Struct, frozen=True):
+    """A hold: executors keep their tasks even if all masters stop."""
+
+    left_s: float = 0.0  #: time for which executors keep their tasks if the masters stop now
+    new_masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
+    unconfirmed: tuple[str, ...] = ()  #: names of executors that have not confirmed it, and may stop their tasks
+
+
 class ClusterInfo(Struct, frozen=True):
     """An overview of the cluster."""
 
@@ -421,6 +429,7 @@ class ClusterInfo(Struct, frozen=True):
     masters: tuple[MasterInfo, ...] = ()  #: all masters
     executors: dict[str, int] = {}  #: number of executors in each state
     jobs: dict[str, int] = {}  #: number of jobs in each state, without archived ones
+    hold: HoldInfo | None = None  #: the current hold
     pruned: int = 0  #: number of jobs that were moved to the metadata database
     metadata: MetadataInfo = MetadataInfo()  #: state of the metadata database
     upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any

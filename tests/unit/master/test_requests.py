@@ -28,6 +28,7 @@ WRITES = {
     "MoveMetadata",
     "WriteValue",
     "FinalizeUpgrade",
+    "HoldCluster",
     "PauseJob",
     "PauseSchedule",
     "PutCheckpoint",

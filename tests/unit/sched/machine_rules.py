@@ -49,6 +49,7 @@ from tiflow.sched.commands import (
     ResumeJob,
     RetryTasks,
     SetFormat,
+    SetHold,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -136,6 +137,14 @@ class Rules(Base):
     def undrain(self, data: st.DataObject) -> None:
         drained = list(self.machine.state.drains)
         self.apply(UndrainExecutor(pick(data, drained or [self.alive[0].name])))
+
+    @rule(left_ms=st.sampled_from([0, 1_000, 9_000]), older=st.sampled_from([None, 0, 1]))
+    def hold(self, left_ms: int, older: int | None) -> None:
+        """A hold begins or is counted down, perhaps by a leader that has not seen its extension."""
+        old = self.machine.state.hold
+        self.apply(SetHold(left_ms, counts_down=0 if old is None or older is None else old.revision - older))
+        new = self.machine.state.hold
+        assert (new.left_ms if new else 0) == self.model.hold_ms
 
     @rule()
     def drain_an_unknown_executor(self) -> None:

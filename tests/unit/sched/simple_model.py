@@ -32,6 +32,7 @@ from tiflow.sched.commands import (
     RerunLost,
     ResumeJob,
     RetryTasks,
+    SetHold,
     SetProject,
     StartWorkers,
     StopWorkers,
@@ -76,6 +77,7 @@ class ReferenceModel:
         self.jobs: dict[int, ModelJob] = {}
         self.placements: dict[int, Placement] = {}  #: all placements, including ended ones
         self.executors: dict[str, Executor] = {}  #: executors that are alive
+        self.hold_ms = self.hold_revision = 0
         self.drained: dict[str, int] = {}  #: by name of the executor: deadline of the drain; 0: none
         self.wall_ms = 0
 
@@ -165,6 +167,10 @@ class ReferenceModel:
                 self.drained[command.name] = min(ends_ms, default=0)
             case UndrainExecutor():
                 self.drained.pop(command.name, None)
+            case SetHold(counts_down=0):
+                self.hold_ms, self.hold_revision = max(self.hold_ms, command.left_ms), reply.revision
+            case SetHold() if command.counts_down == self.hold_revision:
+                self.hold_ms = min(self.hold_ms, command.left_ms)
             case SetProject():
                 self.projects[command.name] = command
             case DeleteProject():
