@@ -100,7 +100,7 @@ class Member:
 
         A member that breaks its promise is shown as stuck, killed and replaced. This detects hangs that do not block
         the event loop, such as a thread that waits for a dead connection. The time starts again after the member had
-        to wait for unavailable checkpoints, because a replacement would wait, too.
+        to wait for unavailable checkpoints or masters, because a replacement would wait, too.
 
         Like `report`, `gauge` and `count`, this method may be called in any thread.
 

@@ -27,7 +27,7 @@ class Promise:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Mark a wait for a checkpoint."""
+        """Mark a wait for a checkpoint or for the masters."""
         began_s = self._loop.time()
         self._waits.append(began_s)
         try:

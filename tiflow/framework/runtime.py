@@ -116,7 +116,7 @@ class Runtime:
         self._reported_at = float("-inf")
         self._is_config_free = False  #: whether the job has done nothing that depends on its config
         self._member: Member | None = None
-        self.team = Team(rows, self._retry_while_unavailable)  # before `connect`, after which updates may arrive
+        self.team = Team(rows, self._ask_masters)  # before `connect`, after which updates may arrive
         self._port = connect(self)
 
     # ---- the attempt
@@ -270,6 +270,11 @@ class Runtime:
         if not self._outcome.done():
             self._outcome.set_result(outcome)
 
+    async def _ask_masters(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Retry a call to the masters. A member that waits for them, for example during a hold, is not stuck."""
+        with self.promise.waiting():
+            return await self._retry_while_unavailable(call)
+
     async def _retry_while_unavailable(
         self, call: Callable[[], Awaitable[T]], retry_now: asyncio.Event | None = None
     ) -> T:
@@ -338,8 +343,7 @@ class Runtime:
             self._is_config_free = False
 
     async def load(self, key: str, default: Any) -> Any:
-        with self.promise.waiting():
-            data = await self._retry_while_unavailable(lambda: self._port.get(_key(key)))
+        data = await self._ask_masters(lambda: self._port.get(_key(key)))
         return default if data is None else msgpack.decode(data)
 
     async def discard(self, key: str) -> None:
@@ -366,8 +370,7 @@ class Runtime:
                 del self._saves[key]
 
     async def saved(self, prefix: str) -> list[str]:
-        with self.promise.waiting():
-            keys = await self._retry_while_unavailable(lambda: self._port.keys(prefix))
+        keys = await self._ask_masters(lambda: self._port.keys(prefix))
         return [key for key in keys if key != CONFIG_KEY]
 
     async def request(self, to: str, request: Request) -> Response:

@@ -28,6 +28,22 @@ def idle_runner() -> Any:
     )
 
 
+async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: Any, tmp_path: Path) -> None:
+    old, new, runner, known = await lead(), await lead(), idle_runner(), []
+    runner.members.masters.follow = lambda _, masters: known.append(masters)
+    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
+    session = Session(identity, (old.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None)
+    connected = asyncio.create_task(session.run())
+    await old.until(lambda: old.kept)
+
+    old.send(redirect={"leader": new.address})
+    await new.until(lambda: new.kept)
+    connected.cancel()
+    await asyncio.wait([connected])
+
+    assert known[-1] == [new.address]
+
+
 async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_path: Path) -> None:
     """asyncio.wait_for of Python 3.11 loses a cancellation if the awaited future is done at the same time."""
     leader: FakeLeader = await lead()

@@ -146,6 +146,27 @@ def test_a_key_that_is_not_updatable_is_refused_even_if_the_job_master_was_not_a
     testing.run(scenario())
 
 
+def test_a_promise_is_not_broken_while_set_workers_waits_for_the_masters():
+    class Idle(Worker):
+        async def run(self) -> None:
+            pass
+
+    class Master(JobMaster):
+        worker = Idle
+
+        async def run(self) -> None:
+            self.expect_progress(10)
+            await self.set_workers({"a": {}})
+            self.expect_progress(None)
+
+    async def scenario() -> None:
+        async with testing.Job(Master, latency_s=100, retry=RetryPolicy(attempts=1)) as job:
+            await job.ended()
+            assert not job.error
+
+    testing.run(scenario())
+
+
 @pytest.mark.parametrize(("latency_s", "pause_s", "stuck"), [(0.01, 2, False), (100, 2, False), (0.01, 4, True)])
 def test_a_promise_is_broken_by_the_member_but_not_by_a_slow_database(latency_s: float, pause_s: float, stuck: bool):
     class Master(JobMaster):
