@@ -144,7 +144,7 @@ class Rules(Base):
         old = self.machine.state.hold
         self.apply(SetHold(left_ms, counts_down=0 if old is None or older is None else old.revision - older))
         new = self.machine.state.hold
-        assert (new.left_ms if new else 0) == self.model.hold_ms
+        assert (new.left_ms if new else 0) == self.reference.hold_ms
 
     @rule()
     def drain_an_unknown_executor(self) -> None:
