@@ -242,6 +242,7 @@ class ModelSchedule:
     next_ms: int
     paused: bool
     runs: list[int] = field(default_factory=list)
+    handled_ms: int = 0  #: earlier times have had their run
 
 
 def selects(selector: Selector, label: str | None) -> bool:

@@ -186,7 +186,8 @@ class ReferenceModel:
             case PauseSchedule():
                 schedule = self.schedules[command.name]
                 if schedule.paused != command.paused:
-                    schedule.paused, schedule.next_ms = command.paused, command.next_at_ms
+                    schedule.paused = command.paused
+                    schedule.next_ms = command.next_at_ms and max(command.next_at_ms, schedule.handled_ms)
             case DeleteSchedule():
                 del self.schedules[command.name]
             case TriggerSchedule():
@@ -279,6 +280,8 @@ class ReferenceModel:
             assert reply.value is None
             return
         schedule.next_ms = command.next_at_ms
+        if command.job_id:
+            schedule.handled_ms = command.next_at_ms or command.at_ms + 1
         live = [self.jobs[uid] for uid in schedule.runs if uid in self.jobs and self.jobs[uid].alive]
         taken = any(job.job.id == command.job_id for job in self.jobs.values())
         overlap = schedule.command.overlap

@@ -349,7 +349,7 @@ def tables(state: State) -> dict[str, Any]:
     """Return everything that a snapshot must contain."""
     numbers = ("format", "revision", "now_ms", "wall_ms", "next_placement")
     of_jobs = ("jobs", "groups", "placements", "ended", "retries", "results", "deleted")
-    others = ("executors", "drains", "projects", "schedules")
+    others = ("executors", "drains", "hold", "projects", "schedules")
     metadata = ("events", "pruned", "persisted", "pruned_total", "restored_from", "restored_at_ms")
     return {name: getattr(state, name) for name in (*numbers, *of_jobs, *others, *metadata)}
 
