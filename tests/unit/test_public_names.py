@@ -13,8 +13,7 @@ ROOT = Path(__file__).parents[2]
 NAMES = """
     AlreadyExists BrokenPool Client ClusterInfo ExecutorInfo Explanation FailedPrecondition GroupProgress HoldInfo
     Internal InvalidArgument JobChange JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobStory Limits LogChunk
-    MoveInfo
-    MasterInfo MemberInfo NotFound OutcomeUnknown PermissionDenied PlacementPolicy PoolExecutor PoolOptions
+    MasterInfo MemberInfo MoveInfo NotFound OutcomeUnknown PermissionDenied PlacementPolicy PoolExecutor PoolOptions
     ProjectInfo Rejected ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo TaskFailed TaskFile
     TaskInfo TaskOptions TaskStep TaskStopped TiflowError Unauthenticated Unavailable __version__ load_job
 """
