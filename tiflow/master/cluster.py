@@ -39,7 +39,6 @@ from tiflow.sched.commands import (
     UndrainExecutor,
 )
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import job_state
 from tiflow.spec.cron import fire_times, next_fire_ms, run_id
 from tiflow.spec.upgrade import pending_upgrade
 from tiflow.spec.views import (
@@ -279,7 +278,7 @@ class ClusterService:
     async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
         state = await self._jobs.read()
         sessions = self._jobs.leader.sessions
-        jobs = Counter(str(job_state(job, state.groups_of(job))) for job in state.jobs.values())
+        jobs, pruned = state.summary.job_counts(), state.pruned_total
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
         hold = self._jobs.leader.hold.info(state, sessions, asyncio.get_running_loop().time())
         revision, masters = state.revision, await self._ask_masters()
@@ -291,8 +290,8 @@ class ClusterService:
             upgrade=pending_upgrade(state.format, masters),
             hold=hold,
             executors=dict(sorted(executors.items())),
-            jobs=dict(sorted(jobs.items())),
-            pruned=state.pruned_total,
+            jobs=jobs,
+            pruned=pruned,
             metadata=MetadataInfo(**self._storage.status()),
         )
 

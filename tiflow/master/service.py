@@ -6,17 +6,17 @@ so that an answer is never older than its request.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
-from itertools import accumulate
 
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.state_reader import StateReader, job_not_found
-from tiflow.master.views import archived_info, check_task, first_error, item_texts, job_info, task_ranges
+from tiflow.master.views import check_task, first_error, item_texts, job_info, task_ranges
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
@@ -36,7 +36,7 @@ from tiflow.sched.commands import (
 from tiflow.sched.dependencies import why_not
 from tiflow.sched.jobs import new_groups, runs_again
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group, Job, JobState, Pruned, Story, TaskState, group_spec, job_state
+from tiflow.sched.model import Group, Job, Pruned, Story, TaskState, group_spec, job_state
 from tiflow.sched.story import last_steps, steps_of, steps_of_task
 from tiflow.sched.views import newest_rows
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
@@ -53,8 +53,6 @@ from tiflow.spec.views import (
     TaskStep,
 )
 
-LIST_MAX = 1_000
-LISTED_GROUPS_MAX = 50_000  #: maximum number of groups in a page of jobs: about 6 MB
 TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
 
 
@@ -133,59 +131,7 @@ class Service(StateReader):
         return reasons
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
-        """Return the newest jobs first, including those that were pruned and are only in the metadata database."""
-        known = {name.lower(): str(name) for name in JobState}
-        if request.state and request.state.lower() not in known:
-            raise InvalidArgument(f"state {request.state[:40]!r}: must be one of {', '.join(JobState)}")
-        wanted, before_uid = known.get(request.state.lower(), ""), request.before_uid
-        limit = min(request.limit or 100, LIST_MAX)
-        state = await self.read()
-        infos: list[JobInfo] = []
-        groups = 0
-        for uid in reversed(state.job_ids):
-            if full := len(infos) == limit or groups >= LISTED_GROUPS_MAX:
-                break
-            job = state.jobs[state.job_ids[uid]]
-            if (not before_uid or uid < before_uid) and (
-                not wanted or job_state(job, state.groups_of(job)) == wanted
-            ):
-                infos.append(job_info(state, job))
-                groups += len(infos[-1].groups)
-        else:
-            full = False
-        warning = ""
-        try:
-            # if the page is full, read only archived jobs between its jobs; older ones are on the next page
-            infos += await self._pruned(wanted, before_uid, infos[-1].uid if full else 0, limit)
-        except Unavailable as error:
-            warning = f"archived jobs are missing: {error}"
-        infos.sort(key=lambda info: -info.uid)
-        groups_before = accumulate((len(info.groups) for info in infos), initial=0)
-        page = tuple(
-            info for info, before in zip(infos[:limit], groups_before, strict=False) if before < LISTED_GROUPS_MAX
-        )
-        more = full or len(infos) >= limit or len(page) < len(infos)
-        return JobPage(page, page[-1].uid if more else 0, warning)
-
-    async def _pruned(self, wanted: str, before_uid: int, after_uid: int, limit: int) -> list[JobInfo]:
-        """Return the newest `limit` jobs between the two uids that are only in the database. Raises Unavailable."""
-        if self.archive is None or not self.archive.has_jobs:
-            return []
-        found: list[JobInfo] = []
-        while len(found) < limit:
-            page = await self.archive.read(
-                lambda history, before=before_uid: history.list_jobs(  # type: ignore[misc]
-                    LIST_MAX, state=wanted, before_uid=before, after_uid=after_uid, ended_only=True
-                )
-            )
-            state = self.state
-            found += [
-                archived_info(row) for row in page if row.uid not in state.job_ids and row.uid not in state.deleted
-            ]
-            if len(page) < LIST_MAX:
-                break
-            before_uid = page[-1].uid
-        return found[:limit]
+        return await list_jobs(await self.read(), self.archive, request)
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self.find(await self.read(), request.id)

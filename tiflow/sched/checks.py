@@ -198,6 +198,7 @@ def _check_indexes(state: State) -> None:
     fresh.rebuild_indexes()
     for index in (
         "job_ids",
+        "summary",
         "spec_bytes",
         "story_chars",
         "names",

@@ -150,7 +150,7 @@ class Job(Record, frozen=True):
         return self.cancel_requested or bool(self.failure) or self.done
 
 
-class Group(Record, frozen=True, gc=False):
+class Group(Record, frozen=True):
     """The progress of a group of tasks.
 
     Invariants: 0 <= cursor <= count. Tasks at and after `cursor` were never placed. Of the tasks before it, `running`
@@ -206,7 +206,7 @@ class Group(Record, frozen=True, gc=False):
         return not (self.held or self.running or self.waiting)
 
 
-class Ended(Record, frozen=True, gc=False):
+class Ended(Record, frozen=True):
     """The ended tasks among [n * CHUNK_TASKS, (n + 1) * CHUNK_TASKS) of a group, by outcome. The bit sets are
     disjoint."""
 
@@ -215,7 +215,7 @@ class Ended(Record, frozen=True, gc=False):
     revoked: int = 0
 
 
-class Placement(Record, frozen=True, gc=False):
+class Placement(Record, frozen=True):
     """Tasks [start, stop) of a group that are placed on an executor, all with the same attempt number. The row is
     deleted when the last of them has ended.
 
@@ -245,7 +245,7 @@ class Placement(Record, frozen=True, gc=False):
         return len(self.lost_on) >= SUSPECT_LOSSES
 
 
-class Retry(Record, frozen=True, gc=False):
+class Retry(Record, frozen=True):
     """Tasks [index, stop) of a group that wait to be placed again."""
 
     index: int
@@ -302,7 +302,7 @@ class Schedule(Record, frozen=True):
     handled_ms: Annotated[tuple[tuple[Millis, Millis], ...], Since(2)] = ()
 
 
-class Deleted(Record, frozen=True, gc=False):
+class Deleted(Record, frozen=True):
     """A note that a job was deleted, for copies of the jobs outside the state."""
 
     job_id: str
@@ -330,7 +330,7 @@ class Executor(Record, frozen=True):
     location: Annotated[str, Since(2)] = ""  #: see `RegisterExecutor`
 
 
-class Failures(Record, frozen=True, gc=False):
+class Failures(Record, frozen=True):
     """Recent failures of the executors with this name, across uids and incarnations."""
 
     name: str
@@ -341,7 +341,7 @@ class Failures(Record, frozen=True, gc=False):
     jobs: tuple[int, ...] = ()  #: uids of jobs whose tasks could not start there since a task last succeeded there
 
 
-class Drain(Record, frozen=True, gc=False):
+class Drain(Record, frozen=True):
     """Executors with this name get no new tasks, whatever their uid and incarnation, until UndrainExecutor."""
 
     name: str
@@ -358,7 +358,7 @@ class Hold(Record, frozen=True):
     masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
 
 
-class ResultRow(Record, frozen=True, gc=False):
+class ResultRow(Record, frozen=True):
     """The outcome of tasks [start, stop) of a group. The rows of a job are numbered in order of arrival, so the
     position of a reader is one number."""
 
@@ -410,6 +410,8 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
         job: The submission.
         groups: All of its groups.
     """
+    if job.takes_groups and not job.paused:  # as below, but without reading up to a thousand groups of a pool
+        return _running_or_created(job, groups)
     groups = tuple(groups)
     sums = progress(groups)
     if job.done:
@@ -422,8 +424,12 @@ def job_state(job: Job, groups: Iterable[Group]) -> JobState:
     if sums.waiting or sums.running or not whole:
         if job.paused:
             return JobState.PAUSING if sums.running else JobState.PAUSED
-        return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.CREATED
+        return _running_or_created(job, groups)
     return JobState.FAILED if sums.failed or job.dropped_failed else JobState.FINISHED
+
+
+def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
+    return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.CREATED
 
 
 def group_spec(job: Job, group: Group) -> GroupSpec:
@@ -431,7 +437,7 @@ def group_spec(job: Job, group: Group) -> GroupSpec:
     return group.spec or job.spec.groups[group.position]
 
 
-class JobEvent(Record, frozen=True, gc=False):
+class JobEvent(Record, frozen=True):
     """An event in the history of a job."""
 
     revision: int
@@ -443,7 +449,7 @@ class JobEvent(Record, frozen=True, gc=False):
     by: str = ""  #: name of the caller whose command caused the event; "": tiflow itself
 
 
-class JobEvents(Record, frozen=True, gc=False):
+class JobEvents(Record, frozen=True):
     """The events of a job that may not be in the metadata database yet."""
 
     uid: int
@@ -465,7 +471,7 @@ class Storage(Record, frozen=True):
 MASTERS, DATABASE = "masters", "database"
 
 
-class Saved(Record, frozen=True, gc=False):
+class Saved(Record, frozen=True):
     """A checkpoint that the masters store."""
 
     since: ClassVar[int] = 3
@@ -478,7 +484,7 @@ class Saved(Record, frozen=True, gc=False):
     file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
 
 
-class TaskStep(Record, frozen=True, gc=False):
+class TaskStep(Record, frozen=True):
     """An event of tasks [start, stop) of a group. `revision` and `at_ms` of merged steps are those of the first."""
 
     revision: int
@@ -493,7 +499,7 @@ class TaskStep(Record, frozen=True, gc=False):
     again: bool = False  #: whether this attempt has ended and another one follows
 
 
-class Story(Record, frozen=True, gc=False):
+class Story(Record, frozen=True):
     """The steps of the tasks of a job, see `tiflow.sched.story`."""
 
     uid: int
@@ -503,14 +509,14 @@ class Story(Record, frozen=True, gc=False):
     chars: int = 0  #: size of the steps in `blocks` (`story.size`)
 
 
-class Mark(Record, frozen=True, gc=False):
+class Mark(Record, frozen=True):
     """The digest of the state at a revision, see `tiflow.sched.digest`."""
 
     revision: int
     digest: int
 
 
-class Pruned(Record, frozen=True, gc=False):
+class Pruned(Record, frozen=True):
     """A job that left the state for the database so recently that its submission may still be repeated."""
 
     token: str

@@ -41,8 +41,10 @@ from tiflow.sched.model import (
     Story,
     TaskStep,
     group_spec,
+    job_state,
 )
 from tiflow.sched.story import add_steps, without_steps
+from tiflow.sched.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
 
 if TYPE_CHECKING:
@@ -229,6 +231,8 @@ class State:
         self._write_results(draft.results)
         for key in draft.dropped:
             self._drop_group(key)
+        for job in draft.jobs.values():  # a job is written whenever its state changes
+            self._index_state(job)
         for executor in draft.executors.values():
             self._write_executor(replace(executor, mod_revision=revision))
         for failures in draft.failures.values():
@@ -282,6 +286,10 @@ class State:
             if old is None or at_ms not in _deadlines(old):
                 heappush(self.deadlines, (at_ms, job.uid))
 
+    def _index_state(self, job: Job) -> None:
+        groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
+        self.summary.set_job(job.uid, job_state(job, groups))
+
     def _add_spec(self, job: Job) -> None:
         self.spec_bytes += job.spec_bytes + job.added_bytes
 
@@ -290,10 +298,14 @@ class State:
         self.groups[key] = group
         if old is None:
             self._index_group(key, group)
+        else:
+            self.summary.count_group(group, 1)
+            self.summary.count_group(old, -1)
         self._update_usage(group, old)
         self._update_queue(group)
 
     def _index_group(self, key: GroupKey, group: Group) -> None:
+        self.summary.count_group(group, 1)
         self.group_names.setdefault(group.uid, {})[group.name] = None
         if _constrained(self.spec_of(group)):
             self.constrained[key] = None
@@ -507,6 +519,7 @@ class State:
     def _drop_group(self, key: GroupKey) -> None:
         """Delete an ended group and its rows."""
         group = self.groups.pop(key)
+        self.summary.count_group(group, -1)
         self.constrained.pop(key, None)
         names = self.group_names[group.uid]
         del names[group.name]
@@ -523,6 +536,7 @@ class State:
         known = self.jobs[job.id]
         self.spec_bytes -= known.spec_bytes + known.added_bytes
         del self.jobs[job.id], self.job_ids[job.uid]
+        self.summary.set_job(job.uid, None)
         self.finished.pop(job.uid, None)
         self.events.pop(job.uid, None)
         if (story := self.stories.pop(job.uid, None)) is not None:
@@ -563,6 +577,7 @@ class State:
     def _clear_indexes(self) -> None:
         # no index contains empty collections or zeros
         self.job_ids: dict[int, str] = {}  #: job id by uid, in order of submission
+        self.summary = Summary()
         self.spec_bytes = 0  #: size of the specs of all jobs, of groups that were added to them, and of schedules
         self.story_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
@@ -599,7 +614,7 @@ class State:
         for (uid, row), result in self.results.items():
             self.rows_of.setdefault((uid, result.group), []).append(row)
         self.finished = {job.uid: None for job in self.jobs.values() if job.ended_at_ms}
-        in_order = (self.jobs[job_id] for job_id in self.job_ids.values())
+        in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
         self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
         for executor in self.executors.values():
             if executor.alive:
@@ -621,7 +636,8 @@ class State:
         heapify(self.deadlines)
         self.fires = sorted(time for one in self.schedules.values() if (time := _fire_time(one)) is not None)
         self.closing = {job.uid: None for job in self.jobs.values() if job.closed and job.uid in self.of_job}
-        for job in self.jobs.values():
+        for job in in_order:
+            self._index_state(job)
             self._change_usage(job.spec.project, jobs=_is_active(job))
             self._add_spec(job)
         self.spec_bytes += sum(schedule.spec_bytes for schedule in self.schedules.values())

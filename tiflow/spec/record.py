@@ -53,8 +53,8 @@ _KEYS = {
 }
 
 
-class Record(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, rename=_KEYS.get):
-    """A value in the log or in the replicated state."""
+class Record(Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True, rename=_KEYS.get):
+    """A value in the log or in the replicated state. Records form no cycles, so the garbage collector skips them."""
 
     since: ClassVar[int] = 1  #: format version that introduced this kind of record
 

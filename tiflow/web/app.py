@@ -15,7 +15,6 @@ from starlette.routing import Route
 from tiflow.log import dropped_lines
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.model import job_state
 from tiflow.sched.state import State
 from tiflow.web.members import METHODS, MemberRoutes
 
@@ -75,23 +74,19 @@ class MasterMetrics(Collector):
             lag.add_metric([peer.name], peer.lag)
             yield lag
         jobs = GaugeMetricFamily("tiflow_jobs", "Jobs by state", labels=["state"])
-        counts: dict[str, int] = {}
-        for job in state.jobs.values():
-            name = str(job_state(job, state.groups_of(job)))
-            counts[name] = counts.get(name, 0) + 1
-        for name, count in sorted(counts.items()):
+        for name, count in state.summary.job_counts().items():
             jobs.add_metric([name], count)
         yield jobs
-        running = sum(group.running for group in state.groups.values())
+        running = sum(state.tasks_running.values())
         yield GaugeMetricFamily("tiflow_tasks_running", "Tasks placed or running", running)
         ended = CounterMetricFamily("tiflow_tasks_ended", "Ended tasks of jobs in the state", labels=["outcome"])
         for outcome in ("succeeded", "failed", "canceled", "skipped"):
-            ended.add_metric([outcome], sum(getattr(group, outcome) for group in state.groups.values()))
+            ended.add_metric([outcome], getattr(state.summary, outcome))
         yield ended
-        cpu_s = sum(group.cpu_us for group in state.groups.values()) / 1e6
+        cpu_s = state.summary.cpu_us / 1e6
         yield CounterMetricFamily("tiflow_tasks_cpu_seconds", "CPU time of ended attempts", cpu_s)
         memory = GaugeMetricFamily("tiflow_tasks_memory_peak_bytes", "Peak memory of an ended attempt")
-        memory.add_metric([], max((group.memory_bytes for group in state.groups.values()), default=0))
+        memory.add_metric([], max(state.summary.memory_peaks, default=0))
         yield memory
         executors = GaugeMetricFamily("tiflow_executors", "Executors by state", labels=["state"])
         alive = sum(executor.alive for executor in state.executors.values())
@@ -122,7 +117,7 @@ class MasterMetrics(Collector):
             at_s = database["backup_at_ms"] / 1_000
             yield GaugeMetricFamily("tiflow_backup_timestamp_seconds", "Time of the newest scheduled backup", at_s)
         pruned = self._state().pruned_total
-        yield CounterMetricFamily("tiflow_jobs_pruned", "Jobs that are only in the database", pruned)
+        yield CounterMetricFamily("tiflow_jobs_pruned", "Jobs that were moved to the archive", pruned)
 
 
 class ClockMetrics(Collector):
