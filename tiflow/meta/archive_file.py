@@ -94,6 +94,8 @@ class ArchiveFile:
         if not self._has_tables:
             schema.ensure(self._engine)
             CHANGES.create(self._engine, checkfirst=True)
+            with self._engine.begin() as connection:  # in MySQL, every index ends with the primary key anyway
+                connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS jobs_by_state_and_uid ON jobs (state, uid)")
             self._has_tables = True
 
 

@@ -20,7 +20,7 @@ from tiflow.meta.tables import (
     TERMINAL,
     reason,
 )
-from tiflow.sched.model import Saved
+from tiflow.sched.model import JobState, Saved
 from tiflow.sched.snapshot import decode_state
 from tiflow.sched.state import State
 
@@ -30,6 +30,8 @@ ARCHIVE_BYTES_MAX = 256 << 20  #: maximum size of an unpacked archive; a larger 
 T = TypeVar("T")
 
 _COLUMNS = [JOBS.c[name] for name in JobRow.__struct_fields__]
+#: with IN, SQLite would use the index of states, and then sort all ended jobs
+HAS_ENDED = JOBS.c.state.not_in([state.value for state in JobState if state not in TERMINAL])
 
 
 class History:
@@ -66,7 +68,7 @@ class History:
         if after_uid:
             query = query.where(JOBS.c.uid > after_uid)
         if ended_only:
-            query = query.where(JOBS.c.state.in_(TERMINAL))
+            query = query.where(HAS_ENDED)
         return self._read(lambda connection: _job_rows(connection, query))
 
     def archived(self, id: str, uid: int = 0) -> State | None:
@@ -75,7 +77,7 @@ class History:
         query = (
             sa.select(JOB_ARCHIVES.c.body)
             .join(JOBS, JOBS.c.uid == JOB_ARCHIVES.c.uid)
-            .where(JOBS.c.id == id, JOBS.c.state.in_(TERMINAL))
+            .where(JOBS.c.id == id, HAS_ENDED)
             .order_by(JOBS.c.uid.desc())
             .limit(1)
         )
@@ -103,7 +105,7 @@ class History:
                 query = sa.select(JOBS.c.uid, JOBS.c.mod_revision).join(
                     JOB_ARCHIVES, JOBS.c.uid == JOB_ARCHIVES.c.uid
                 )
-                query = query.where(JOBS.c.uid.in_(uids[first : first + CHUNK_ROWS]), JOBS.c.state.in_(TERMINAL))
+                query = query.where(JOBS.c.uid.in_(uids[first : first + CHUNK_ROWS]), HAS_ENDED)
                 found.update((row.uid, row.mod_revision) for row in connection.execute(query))
             return found
 
@@ -153,7 +155,7 @@ def unpack_archive(body: bytes) -> State:
 
 
 def _ended_uids(connection: sa.Connection, id: str, uid_max: int) -> list[int]:
-    found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, JOBS.c.state.in_(TERMINAL))
+    found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, HAS_ENDED)
     return list(connection.scalars(found))
 
 
