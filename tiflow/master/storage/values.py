@@ -35,6 +35,7 @@ class Values:
         self._machine = machine
         self._peers = peers
         self._present: set[str] = set()
+        self._unreadable: set[str] = set()  #: those of them that must be fetched again, or deleted like the others
         self._number = 0  #: of the last file that this master has named as a leader
         self._uncommitted: set[str] = set()  #: prefixes of the files whose commands may still be proposed
         self._kept: list[Collection[str]] = []
@@ -110,14 +111,15 @@ class Values:
         except OSError as error:
             raise (NoSpace if error.errno == errno.ENOSPC else Unavailable)(error.strerror or str(error)) from None
         self._present.add(name)
+        self._unreadable.discard(name)
 
     async def read_own(self, name: str) -> bytes | None:
         """Return a value from this master's disk; None if it is not there, or damaged."""
         with suppress(OSError):
             if (value := await self._threads.run(lambda: self._files.read(name))) is not None:
                 return value
-        if name in self._machine.state.checkpoints.files:
-            self._present.discard(name)  # the next round fetches it
+        if name in self._present:
+            self._unreadable.add(name)
         return None
 
     async def read(self, name: str) -> bytes:
@@ -145,7 +147,7 @@ class Values:
         waiting: dict[str, None] = {}  # missing since the last round, in which their writes were perhaps in progress
         while True:
             await self._delete_garbage()
-            missing = self._machine.state.checkpoints.files.keys() - self._present
+            missing = self._machine.state.checkpoints.files.keys() - (self._present - self._unreadable)
             self.missing = len(missing)
             waiting = {name: None for name in waiting if name in missing}
             for name in list(waiting)[:FETCHES_PER_ROUND]:
@@ -168,3 +170,4 @@ class Values:
             with suppress(OSError):  # the next round tries again
                 await self._threads.run(lambda: self._files.remove(garbage))
                 self._present.difference_update(garbage)
+                self._unreadable.difference_update(garbage)
