@@ -474,9 +474,10 @@ class Core(Replication):
             raise Fatal(f"cannot store the snapshot from {node.id}: {result!r}") from result
         if isinstance(result, BaseException):
             log.error("raft_snapshot_rejected", sender=node.id, error=str(result))
-        elif result.index > self.raftLastApplied and not self._snapshots.saving:
+        elif result.index > self.raftLastApplied:
             # never install an older snapshot: it would remove entries that this member has acknowledged
-            if not self._external.require(self._external.needed(result.body)):
+            if not self._external.require(self._external.needed(result.body)) or self._snapshots.saving:
+                # this can take long, and the leader would answer each refusal with the whole snapshot
                 self._received = node, term, result
                 return
             self._snapshots.install(result)
