@@ -69,8 +69,9 @@ TEST_PROCESSES := 4
 TEST_ENV := TIFLOW_TEST_SLOWDOWN=$${TIFLOW_TEST_SLOWDOWN:-2}
 
 .PHONY: sim
-sim: dev-setup  ## Test consensus with N new random schedules (N=2000); prints how to repeat a failure
+sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage with N/5; prints how to repeat a failure
 	$(PY) -m tests.sim.raft $(N) $(SIM_ARGS)
+	$(PY) -m tests.sim.storage $$((($(N) + 4) / 5)) $(SIM_ARGS)
 
 .PHONY: chaos
 chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2, mkfs.ext4, iptables, MariaDB)

@@ -5,6 +5,7 @@
     python -m tests.sim.raft --seed 4711 --trace         one schedule, with a trace of its events
     python -m tests.sim.raft --planted                   each planted bug, until it is found five times
     python -m tests.sim.raft --planted no-fsync --seed 3 one schedule with the bug
+    python -m tests.sim.storage 200                      the same options, for the archive and checkpoints
 """
 
 import itertools
@@ -21,9 +22,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, track
 from rich.table import Table
 
-from tests.sim.raft.planted import PLANTS, planted
-from tests.sim.raft.runner import Task, attempt, disable_logging
-from tests.sim.raft.schedule import STEPS, run
+from tests.sim.raft.runner import Task, attempt, disable_logging, plants_of
+from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.stories import STORIES
 
 FOUND_EACH = 5
@@ -33,14 +33,14 @@ SHOWN_MAX = 5
 console = Console(highlight=False)
 
 
-def fresh(count: int, base: int, steps: int, jobs: int) -> int:
+def fresh(simulation: str, count: int, base: int, steps: int, jobs: int) -> int:
     """Run `count` schedules, starting with seed `base`. Return the number of schedules that found an error."""
     console.print(f"seeds {base} to {base + count - 1}, {steps} steps each, {jobs} in parallel")
     began, broken = time.monotonic(), 0
     columns = (BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), TextColumn("{task.fields[rate]}"))
     with get_context("spawn").Pool(jobs, disable_logging) as pool, Progress(*columns, console=console) as bar:
         task = bar.add_task("", total=count, rate="")
-        tasks = (Task(seed, steps) for seed in range(base, base + count))
+        tasks = (Task(seed, steps, simulation=simulation) for seed in range(base, base + count))
         for done, (broken_by, finding) in enumerate(pool.imap_unordered(attempt, tasks, chunksize=8), 1):
             bar.update(task, advance=1, rate=f"{done / (time.monotonic() - began):.1f} seeds/s")
             if finding is None:
@@ -61,8 +61,7 @@ def replay(task: Task, *, trace: bool) -> int:
 
     numbers = itertools.count(1)
     try:
-        with planted(task.bug):
-            outcome = run(task.seed, changes=task.changes, steps=task.steps, trace=show if trace else None)
+        outcome = task.run(show if trace else None)
     except Exception:  # noqa: BLE001 - the finding
         console.print(traceback.format_exc(limit=-8), markup=False)
         return 1
@@ -70,14 +69,14 @@ def replay(task: Task, *, trace: bool) -> int:
     return 0
 
 
-def hunt(names: list[str], steps: int, base: int) -> int:
+def hunt(simulation: str, names: list[str], steps: int, base: int) -> int:
     """Measure how many schedules it takes to find each planted bug. Return the number of bugs that were not found."""
     table = Table("planted bug", "schedules until found (median)", "seeds", "error", box=None)
     hidden = 0
     for name in track([name for name in names if name not in STORIES], "hunting", console=console, transient=True):
         waits, seeds, last, finding = [], [], base - 1, ""
         for seed in range(base, base + SEEDS_MAX):
-            _, found = attempt(Task(seed, steps, name, name))
+            _, found = attempt(Task(seed, steps, name, name, simulation))
             if found is not None:
                 waits.append(seed - last)
                 seeds.append(str(seed))
@@ -94,7 +93,7 @@ def hunt(names: list[str], steps: int, base: int) -> int:
 
 def _command(task: Task) -> str:
     steps = f" --steps {task.steps}" if task.steps != STEPS else ""
-    return f"{os.path.relpath(sys.executable)} -m tests.sim.raft --seed {task.seed}{steps} --trace"
+    return f"{os.path.relpath(sys.executable)} -m tests.sim.{task.simulation} --seed {task.seed}{steps} --trace"
 
 
 @click.command(help=__doc__)
@@ -105,21 +104,30 @@ def _command(task: Task) -> str:
 @click.option("--steps", type=click.IntRange(1), default=STEPS, show_default=True)
 @click.option("--jobs", type=click.IntRange(1), default=os.cpu_count() or 1, help="Processes.", show_default=True)
 @click.option("--planted", "plant", is_flag=False, flag_value="all", help="Find a planted bug; without a name, all.")
+@click.pass_obj
 def main(
-    count: int, seed: int | None, trace: bool, base: int | None, steps: int, jobs: int, plant: str | None
+    simulation: str,
+    count: int,
+    seed: int | None,
+    trace: bool,
+    base: int | None,
+    steps: int,
+    jobs: int,
+    plant: str | None,
 ) -> None:
+    plants = plants_of(simulation)
     disable_logging()
-    if plant not in (None, "all", *PLANTS):
-        raise click.BadParameter(f"unknown planted bug {plant}; known: {', '.join(PLANTS)}")
+    if plant not in (None, "all", *plants):
+        raise click.BadParameter(f"unknown planted bug {plant}; known: {', '.join(plants)}")
     first = random.SystemRandom().randrange(1 << 40) if base is None else base
     if seed is not None:
         if plant == "all":
             raise click.UsageError("--planted needs a name if --seed is given")
-        sys.exit(replay(Task(seed, steps, plant, plant), trace=trace))
+        sys.exit(replay(Task(seed, steps, plant, plant, simulation), trace=trace))
     if plant is not None:
-        sys.exit(min(1, hunt(list(PLANTS) if plant == "all" else [plant], steps, first)))
-    sys.exit(min(1, fresh(count, first, steps, jobs)))
+        sys.exit(min(1, hunt(simulation, list(plants) if plant == "all" else [plant], steps, first)))
+    sys.exit(min(1, fresh(simulation, count, first, steps, jobs)))
 
 
 if __name__ == "__main__":
-    main()
+    main(obj="raft")

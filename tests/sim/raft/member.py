@@ -170,13 +170,10 @@ class Member:
 
     def start(self, clock: Clock, limits: Limits, chunk_bytes: int, preallocate_bytes: int) -> None:
         """Start the node. Raises FailedPrecondition and OSError, like RaftNode.start."""
-        self.loop = Loop(clock)
-        self.machine = Lists(self.ledger)
         members = tuple(api.Member(name, f"{name}:1") for name in self.names)
         config = RaftConfig(name=self.name, members=members, data_dir=self.name)
-        self.loop.enter()
         with self._patches(limits, chunk_bytes, preallocate_bytes, lambda: self.slow_until > clock.now):
-            node = RaftNode(config, self.machine, rng=self.rng)
+            node = self._new_node(config, clock)
             node._process.Clear()  # its random id and the pid would make traces differ
             try:
                 node.start().send(None)
@@ -192,6 +189,12 @@ class Member:
         self.node = node
         self._peers = sorted(node._core.peers.items())
         self.applied_seen = 0
+
+    def _new_node(self, config: RaftConfig, clock: Clock) -> RaftNode:
+        self.loop = Loop(clock)
+        self.loop.enter()
+        self.machine = Lists(self.ledger)
+        return RaftNode(config, self.machine, rng=self.rng)
 
     def _patches(
         self, limits: Limits, chunk_bytes: int, preallocate_bytes: int, is_slow: Callable[[], bool]

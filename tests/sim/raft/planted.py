@@ -8,6 +8,7 @@ import inspect
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from types import ModuleType
 from typing import Any, Final
 from unittest import mock
 
@@ -28,7 +29,7 @@ from tiflow.raft.snapshot import SnapshotStore, _SnapshotWriter
 class Edit(Struct, frozen=True):
     """Replaces `before` in the source of `owner.function`, where it must occur exactly once, with `after`."""
 
-    owner: type
+    owner: type | ModuleType
     function: str
     before: str
     after: str
@@ -112,7 +113,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "commit-not-verified": Plant(
         (Edit(Replication, "_sanitize_append", 'min(message["commit_index"], verified)', 'message["commit_index"]'),),
         changes={"split": 0.01, "isolate": 0.01, "clients": 0.2, "pace_s": 0.4, "limits": _BATCHES},
-        seeds=(26,),
+        seeds=(102, 113, 175),
     ),
     "chunk-commits": Plant(
         (Edit(Replication, "_handle_append", 'message | {"commit_index": self._commit_known}', "message"),),
@@ -204,7 +205,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "older-snapshot": Plant(
         (
             Edit(Core, "_handle_snapshot_chunk", "index <= self.raftLastApplied", "False"),
-            Edit(Core, "_install", "result.index > self.raftLastApplied and not", "not"),
+            Edit(Core, "_install", "result.index > self.raftLastApplied", "True"),
             Edit(SnapshotStore, "install", "snapshot.index > self.index", "True"),
         ),
         changes=_ONE_CHUNK | {"double": 0.2, "shuffle": 0.5, "drop": 0.1},
@@ -240,13 +241,9 @@ PLANTS: Final[dict[str, Plant]] = {
             ),
         ),
         changes={"isolate": 0.01, "pause": 0.01},
-        seeds=(6, 12, 35),
+        seeds=(9, 13, 15),
     ),
-    "read-uses-earlier-round": Plant(
-        (Edit(RaftNode, "begin_read", "self._core.round += 1", "pass"),),
-        changes={"isolate": 0.01, "pause": 0.01},
-        seeds=(0,),
-    ),
+    "read-uses-earlier-round": Plant((Edit(RaftNode, "begin_read", "self._core.round += 1", "pass"),)),  # scripted
     "paused-leader-renews": Plant(
         (Edit(RaftNode, "_round_is_over", "number >= current.number", "number > 0"),),
         changes={"pause": 0.01, "isolate": 0.01},
@@ -271,11 +268,15 @@ PLANTS: Final[dict[str, Plant]] = {
 
 
 @contextmanager
-def planted(name: str | None) -> Iterator[None]:
+def planted(name: str | None, plants: Mapping[str, Plant] = PLANTS) -> Iterator[None]:
     """Apply the planted bug `name`, or nothing for None. Raises LookupError if an edit does not match the source."""
     with ExitStack() as stack:
-        for (owner, function), edits in _by_function(PLANTS[name].edits if name else ()).items():
+        for (owner, function), edits in _by_function(plants[name].edits if name else ()).items():
             original = inspect.getattr_static(owner, function)
+            if isinstance(owner, ModuleType):  # other modules have imported the function itself
+                stack.callback(setattr, original, "__code__", original.__code__)
+                original.__code__ = _edited(ModuleType, original, edits).__code__
+                continue
             changed = _edited(owner, original.fget if isinstance(original, property) else original, edits)
             if isinstance(original, property):
                 changed = property(changed, original.fset)

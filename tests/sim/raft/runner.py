@@ -2,12 +2,14 @@
 
 import gc
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any, NamedTuple
 
 import structlog
 
-from tests.sim.raft.planted import PLANTS, planted
-from tests.sim.raft.schedule import STEPS, run
+from tests.sim.raft.planted import Plant, planted
+from tests.sim.raft.schedule import STEPS
+from tests.sim.raft.world import Trace
 
 
 class Task(NamedTuple):
@@ -17,21 +19,30 @@ class Task(NamedTuple):
     steps: int = STEPS
     weather: str | None = None
     bug: str | None = None
+    simulation: str = "raft"  #: a package in tests/sim
 
     @property
     def changes(self) -> Mapping[str, Any]:
         return (
-            {"preallocate_bytes": 0, "long_timeouts": False} | dict(PLANTS[self.weather].changes)
+            {"preallocate_bytes": 0, "long_timeouts": False} | dict(plants_of(self.simulation)[self.weather].changes)
             if self.weather
             else {}
         )
+
+    def run(self, trace: Trace = None) -> object:
+        schedule = import_module(f"tests.sim.{self.simulation}.schedule")
+        with planted(self.bug, plants_of(self.simulation)):
+            return schedule.run(self.seed, changes=self.changes, steps=self.steps, trace=trace)
+
+
+def plants_of(simulation: str) -> Mapping[str, Plant]:
+    return import_module(f"tests.sim.{simulation}.planted").PLANTS
 
 
 def attempt(task: Task) -> tuple[Task, str | None]:
     """Run a schedule, and return a description of the error that it found, or None."""
     try:
-        with planted(task.bug):
-            run(task.seed, changes=task.changes, steps=task.steps)
+        task.run()
     except Exception as error:  # noqa: BLE001 - every exception is a finding
         return task, f"{type(error).__name__}: {error}"
     return task, None

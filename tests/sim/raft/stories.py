@@ -89,6 +89,25 @@ def power_cut_after_kill() -> None:
         _run_scenario(3, seed, script)
 
 
+def read_on_deposed_leader() -> None:
+    """A leader is paused together with its clock, another one commits, and the first gets a read when it resumes."""
+
+    def script(world: World) -> None:
+        old = _leader(world)
+        others = [member for member in world.members.values() if member is not old]
+        _wait(world, 0.5)  # until its current round is answered
+        old.paused_until = float("inf")  # it receives nothing
+        old.loop.shift -= SETTLE_S  # and its timers are not due
+        world.run_until(lambda: any(other.node.is_leader for other in others), SETTLE_S, "elect another")
+        _append(world, next(other for other in others if other.leads), 1)
+        world.run_until(lambda: world.clients.acknowledged == 1, SETTLE_S, "commit")
+        old.loop.start_coroutine(world.clients._read(old, "a"))
+        _wait(world, 0.1)
+        old.loop.shift += SETTLE_S
+
+    _run_scenario(3, 1, script)
+
+
 def _restore_old_image(world: World) -> tuple[Member, Member, Member]:
     """Commit entries on two of three members, and reset the follower's disk. Return the leader, that follower and the
     third member. All are disconnected."""
@@ -140,6 +159,7 @@ def old_disk_image_and_late_leader() -> None:
 STORIES: Final[dict[str, Callable[[], None]]] = {
     "stale-acknowledgement": stale_acknowledgement,
     "no-fsync-at-start": power_cut_after_kill,
+    "read-uses-earlier-round": read_on_deposed_leader,
     "lost-entries-ignored": old_disk_image,
     "learner-not-saved": old_disk_image,
     "votes-before-peers-connect": old_disk_image_and_late_leader,

@@ -16,6 +16,7 @@ from tiflow.raft.transport import PEER_TIMEOUT_S
 
 EVENT_S = 1e-4  # virtual time between two events
 SETTLE_S = 60.0
+MOVES_MAX = 2000  # rounds of messages at one virtual time
 RETURN_S = 3.0  # duration of the partition in `check_returning_member`
 
 #: callback for each event: (event, member, details); None: no trace
@@ -31,9 +32,7 @@ class World:
         self.ledger = Ledger()
         self.network = Network(rng, clock, self.ledger, weather)
         self.names = [*"ABCDE"[: weather.members]]
-        self.members = {
-            name: Member(name, self.names, self.ledger, self.network, Random(rng.random())) for name in self.names
-        }
+        self.members = {name: self._new_member(name, Random(rng.random())) for name in self.names}
         self.clients = Clients(self.ledger, rng)
         self.pairs = [
             (a, b, frozenset((a, b))) for place, a in enumerate(self.names) for b in self.names[place + 1 :]
@@ -43,6 +42,9 @@ class World:
         self._heal = nemesis.heal
         for member in self.members.values():
             self.start(member)
+
+    def _new_member(self, name: str, rng: Random) -> Member:
+        return Member(name, self.names, self.ledger, self.network, rng)
 
     # --- events
 
@@ -302,9 +304,8 @@ class World:
             for member in self.members.values():
                 if member.node is None:
                     self.start(member)
-            moved = True
-            while moved:
-                moved = self._move_all()
+            if all(self._move_all() for _ in range(MOVES_MAX)):
+                raise Violation("the members exchange messages without end")
 
     def _move_all(self) -> bool:
         moved = False
@@ -328,9 +329,12 @@ class World:
         return (
             sum(node is not None and node.is_leader for node in nodes) == 1
             and not self.impaired
-            and all(len(member.machine.commands) == len(self.ledger.applied) for member in self.members.values())
+            and all(map(self._is_current, self.members.values()))
             and len({node.term for node in nodes if node is not None}) == 1
         )
+
+    def _is_current(self, member: Member) -> bool:
+        return len(member.machine.commands) == len(self.ledger.applied)
 
     def _handing_over(self) -> bool:
         return any(member.node is not None and member.node._transferring for member in self.members.values())

@@ -1,0 +1,84 @@
+"""A simulated master: a member of tests.sim.raft with the real state machine, proposer and storage."""
+
+from tests.sim.raft.ledger import Violation
+from tests.sim.raft.member import Member
+from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
+from tiflow.master.proposer import Proposer
+from tiflow.master.storage.archive_copy import ArchiveCopy
+from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
+from tiflow.master.storage.values import Values
+from tiflow.raft.node import RaftNode
+from tiflow.raft.snapshot import HEAD, MAGIC
+from tiflow.sched.machine import Machine
+from tiflow.sched.snapshot import decode_head
+
+
+class WatchedMachine(Machine):
+    def __init__(self, name, model):
+        super().__init__()
+        self._name, self._model = name, model
+
+    def apply(self, entry):
+        replies = super().apply(entry)
+        self._model.applied(self._name, entry, self.state)
+        return replies
+
+
+class Master(Member):
+    def __init__(self, name, world, rng):
+        super().__init__(name, world.names, world.ledger, world.network, rng)
+        self.archive = MemoryArchive(name, self.disk)
+        self.files = MemoryFiles(name, self.disk, world.model)
+        self.threads_slow_until = 0.0
+        self.lost_data = False  #: whether it has lost a part of its storage, and not fetched all of it again
+        self.lost_archive = False  #: the same for only its archive, which is then behind its snapshot
+        self._world = world
+        self._checked_snapshot = None
+
+    def _new_node(self, config, clock):
+        self.loop = ThreadedLoop(clock, self._thread_delay_s)
+        self.loop.enter()
+        self.machine = WatchedMachine(self.name, self._world.model)
+        peers = SimPeers(self, self._world)
+        self.copy = ArchiveCopy(self.archive, self.machine, peers)
+        self.values = Values(self.files, self.machine, peers)
+        self.values.open()
+        node = RaftNode(config, self.machine, rng=self.rng, external=self.copy)
+        self.proposer = Proposer(node, self.machine, self)
+        node.on_applied(self.values.notify)
+        node.on_role(self._on_role)
+        return node
+
+    def start(self, *arguments):
+        super().start(*arguments)
+        self.loop.create_task(self.copy.run())
+        self.loop.create_task(self.values.run())
+
+    def die(self, *, power):
+        super().die(power=power)
+        self.loop.close()
+        self.check_storage()
+
+    def _on_role(self, role, term):
+        if role == "leader":
+            self.proposer.begin_term()
+            self.checkpoints = ReplicatedCheckpoints(
+                self.machine, self.proposer, self.node.barrier, self.copy, self.values, term
+            )
+
+    def now_ms(self):
+        return int(self._world.clock.now * 1000)
+
+    def _thread_delay_s(self):
+        slow_s = max(0.0, self.threads_slow_until - self._world.clock.now)
+        return self.rng.random() * (slow_s + self.rng.choice((0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.001, 0.02)))
+
+    def check_storage(self):
+        if self.copy.note:
+            raise Violation(f"{self.name}: {self.copy.note}")
+        snapshot = self.disk.names.get("snapshot")
+        if snapshot not in (None, self._checked_snapshot) and not self.lost_archive:
+            self._checked_snapshot = snapshot
+            needed = decode_head(snapshot.data[len(MAGIC) + HEAD.size :]).archived
+            if needed > self.archive.written:
+                raise Violation(f"the snapshot of {self.name} needs change {needed}; it has {self.archive.written}")

@@ -1,0 +1,100 @@
+"""Planted bugs in the archive and the checkpoints; see tests.sim.raft.planted."""
+
+from tests.sim.raft.planted import Edit, Plant
+from tiflow.master.storage.archive_copy import ArchiveCopy
+from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
+from tiflow.master.storage.values import Values
+from tiflow.meta.archive_file import ArchiveFile
+from tiflow.raft.core import Core
+from tiflow.sched import archive, checkpoints
+
+_WIPES = {"wipe": 0.005}
+PLANTS = {
+    "compaction-before-archive": Plant(
+        (Edit(Core, "_continue_snapshot", "self._external.require(self._needed)", "True"),),
+        seeds=(4, 5, 11),
+    ),
+    "snapshot-before-fetch": Plant(
+        (Edit(Core, "_install", "not self._external.require(self._external.needed(result.body))", "False"),),
+        changes=_WIPES,
+        seeds=(0, 1, 4),
+    ),
+    "snapshot-sent-without-end": Plant(
+        (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
+        changes={"isolate": 0.005},
+        seeds=(11, 16, 24),
+    ),
+    "change-skipped": Plant(
+        (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
+        seeds=(2, 4, 11),
+    ),
+    "change-written-twice": Plant(
+        (Edit(ArchiveCopy, "_step", "await asyncio.to_thread(self._file.position)", "0"),),
+        changes={"kill": 0.005},
+        seeds=(0, 1, 2),
+    ),
+    "page-ends-too-late": Plant(
+        (Edit(ArchiveFile, "read", "len(changes) == len(rows) < PAGE_JOBS", "True"),),
+        changes=_WIPES,
+        seeds=(0, 3, 4),
+    ),
+    "lost-too-soon": Plant(
+        (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
+        changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
+        seeds=(2, 6, 11),
+    ),
+    "archive-read-too-soon": Plant(
+        (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
+        changes={"slow_threads": 0.02, "members": 3, "clients": 0.3},
+        seeds=(11, 19, 20),
+    ),
+    "old-events-not-deleted": Plant(
+        (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
+        seeds=(4, 6, 20),
+    ),
+    "file-without-majority": Plant(
+        (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
+        seeds=(0, 1, 2),
+    ),
+    "garbage-ignores-files-from": Plant(
+        (Edit(Values, "_delete_garbage", "is_garbage(state, name) and ", ""),),
+        seeds=(0, 1, 2),
+    ),
+    "files-from-ignores-writes": Plant(
+        (Edit(Values, "files_from", "min(others,", "min((),"),),
+        seeds=(1, 2, 3),
+    ),
+    "garbage-kept-after-restart": Plant(
+        (Edit(Values, "open", "self._files.open()", "set()"),),
+        changes={"kill": 0.005},
+        seeds=(1, 2, 5),
+    ),
+    "damaged-file-kept": Plant(
+        (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
+        changes={"damage_file": 0.1, "damage_archive": 0.0, "clients": 0.3, "members": 3},
+        seeds=(5, 20, 84),
+    ),
+    "files-not-fetched": Plant(
+        (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),
+        changes=_WIPES,
+        seeds=(2, 8, 11),
+    ),
+    "fence-not-checked": Plant(
+        (Edit(checkpoints, "_raise_fence", "command.attempt < known.get(holder, 0)", "False"),),
+        seeds=(1, 2, 3),
+    ),
+    "get-does-not-fence": Plant(
+        (Edit(ReplicatedCheckpoints, "_begin_read", "fences.get(holder.name) == holder.attempt", "fences"),),
+        seeds=(0, 1, 2),
+    ),
+    "get-without-barrier": Plant(
+        (Edit(ReplicatedCheckpoints, "_begin_read", "await self._barrier()", "pass"),),
+        changes={"pause": 0.01, "isolate": 0.005, "members": 3, "clients": 0.3},
+        seeds=(3, 12, 13),
+    ),
+    "copied-twice": Plant(
+        (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
+        changes={"slow_threads": 0.01, "members": 3, "clients": 0.4},
+        seeds=(1, 11, 12),
+    ),
+}

@@ -1,0 +1,45 @@
+"""Random schedules of the archive and the checkpoints, each reproducible by its seed."""
+
+from random import Random
+from unittest import mock
+
+from tests.sim.raft.schedule import STEPS, simulation
+from tests.sim.raft.weather import draw
+from tests.sim.storage.clients import INLINE_BYTES_MAX
+from tests.sim.storage.world import FAULTS, StorageWorld
+from tiflow.master.storage import archive_copy, checkpoints, values
+from tiflow.meta import archive_file
+from tiflow.raft.library import Limits
+
+
+def run(seed, *, changes=None, steps=STEPS, trace=None):
+    """Run a schedule, and return counts of what has happened. Raises Violation and exceptions of masters."""
+    rng = Random(seed)
+    weather = draw(rng).replace(
+        limits=Limits(snapshot_entries=rng.choice((4, 10, 30)), kept_entries=rng.choice((0, 3))),
+        chunk_bytes=rng.choice((1 << 10, 1 << 18)),
+        clients=rng.choice((0.15, 0.3)),
+        pace_s=rng.choice((0.02, 0.1)),
+        flip=0.0,  # it ends like a wipe
+    )
+    changes = dict(changes or {})
+    rates = {name: changes.pop(name, rng.choice((0.0, 0.002, 0.006))) for name in FAULTS}
+    weather, page_jobs = weather.replace(**changes), rng.choice((1, 3, 200))
+    with (
+        simulation(long_timeouts=False) as clock,
+        mock.patch.object(checkpoints, "INLINE_BYTES_MAX", INLINE_BYTES_MAX),
+        mock.patch.object(archive_file, "PAGE_JOBS", page_jobs),
+        mock.patch.object(archive_copy, "PAGE_JOBS", page_jobs),
+        mock.patch.object(values, "ROUND_S", rng.choice((0.03, values.ROUND_S))),
+    ):
+        world = StorageWorld(weather, rng, clock, trace, rates)
+        try:
+            world.on_leader(world.clients.set_up, "start")
+            for _ in range(steps):
+                world.step()
+            world.settle()
+        finally:
+            for master in world.members.values():
+                master.loop.close()
+    world.counts.update({"archive changes": world.model.state.archived, "terms": len(world.ledger.leaders)})
+    return world.counts

@@ -1,0 +1,61 @@
+"""Simulations of the archive and the checkpoints with fixed seeds. `make sim` runs new ones."""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+import structlog
+
+from tests.sim.raft.ledger import Violation
+from tests.sim.raft.runner import Task, disable_logging
+from tests.sim.storage.planted import PLANTS
+from tests.sim.storage.schedule import run
+
+PLANTED_STEPS = 700
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    disable_logging()
+    yield
+    structlog.reset_defaults()
+
+
+def test_schedules_make_progress_and_violate_no_invariant():
+    counts = sum(map(run, range(8)), Counter())
+
+    for what in ("small puts", "large puts", "gets", "fenced", "archive changes", "pages fetched", "files fetched"):
+        assert counts[what] >= 5, counts
+
+
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    """A change of the code can make seeds useless; this finds new ones:
+    `python -m tests.sim.storage --planted NAME --base 0 --steps 700`."""
+    for seed in PLANTS[name].seeds:
+        task = Task(seed, PLANTED_STEPS, name, name, "storage")
+        try:
+            task.run()
+        except Violation:
+            break
+    else:
+        pytest.fail("none of its seeds finds the bug")
+
+    task._replace(bug=None).run()
+
+
+def test_a_seed_gives_the_same_schedule_in_every_process(popen):
+    """Even with another hash seed, and after other schedules."""
+    script = (
+        "from tests.sim.raft.runner import disable_logging; from tests.sim.storage.schedule import run; "
+        "disable_logging(); run(2, trace=print)"
+    )
+    process = popen([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "1"}, stdout=subprocess.PIPE)
+    events = []
+
+    run(2, trace=lambda *event: events.append(" ".join(event) + "\n"))
+
+    assert process.communicate()[0].decode().splitlines() == "".join(events).splitlines()
+    assert len(events) > 1000

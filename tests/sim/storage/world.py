@@ -1,0 +1,124 @@
+"""The world of tests.sim.raft with masters as its members, and with faults of their storage."""
+
+from collections import Counter
+
+from tests.sim.raft.world import SETTLE_S, World
+from tests.sim.storage.clients import StorageClients
+from tests.sim.storage.environment import CALL_TIMEOUT_S
+from tests.sim.storage.master import Master
+from tests.sim.storage.model import Model
+
+FAULTS = ("slow_threads", "damage_archive", "damage_file")
+STEP_S = 0.002  # so that threads end while the network is busy
+EVENTS_PER_STEP = 4  # a request needs more events than one of tests.sim.raft
+
+
+class StorageWorld(World):
+    def __init__(self, weather, rng, clock, trace, rates):
+        self.model = Model(weather.members)
+        self.counts = Counter()
+        super().__init__(weather, rng, clock, trace)
+        self.clients = StorageClients(self)
+        self._faults += [(rate, getattr(self, f"_{name}")) for name, rate in rates.items()]
+
+    def _new_member(self, name, rng):
+        return Master(name, self, rng)
+
+    def _progress(self):
+        self.clock.now += STEP_S
+        for _ in range(EVENTS_PER_STEP):
+            super()._progress()
+
+    def on_leader(self, request, what):
+        """Repeat a request until it succeeds."""
+        task = master = node = None
+
+        def done():
+            nonlocal task, master, node
+            if task is not None and task.done() and task.result():
+                return True
+            if task is None or task.done() or master.node is not node:
+                for leader in self.members.values():
+                    if leader.node is not None and leader.node.is_leader:
+                        task, master, node = leader.loop.create_task(request(leader)), leader, leader.node
+            return False
+
+        self.run_until(done, SETTLE_S, what)
+
+    # --- faults
+
+    def _slow_threads(self):
+        name, seconds = self.rng.choice(self.names), self.rng.choice((0.2, 1.0, 3.0))
+        self.note("threads", name, f"slow for {seconds} s")
+        self.members[name].threads_slow_until = self.clock.now + seconds
+
+    def _damage_archive(self):
+        master = self.members[self.rng.choice(self.names)]
+        if not self.impaired:
+            self.note("damage", master.name, "archive")
+            master.archive.damaged = master.lost_archive = master.lost_data = True
+
+    def _damage_file(self):
+        master = self.members[self.rng.choice(self.names)]
+        if master.files.values and not self.impaired:
+            name = self.rng.choice(sorted(master.files.values))
+            self.note("damage", master.name, name)
+            master.files.values[name], master.lost_data = None, True
+
+    def wipe(self, member):
+        super().wipe(member)
+        member.archive.set_aside()
+        member.files.values.clear()
+        member.lost_data = True
+
+    @property
+    def impaired(self):
+        for master in self.members.values():
+            if master.lost_data and self._has_all(master):
+                master.lost_data = master.lost_archive = False
+        return super().impaired or any(master.lost_data for master in self.members.values())
+
+    # --- invariants
+
+    def check(self, member):
+        super().check(member)
+        member.check_storage()
+
+    def _is_current(self, member):
+        return member.machine.state.revision == self.model.state.revision
+
+    def _has_all(self, master):
+        return (
+            not master.archive.damaged
+            and None not in master.files.values.values()
+            and master.archive.written == master.copy.position == self.model.state.archived
+            and master.files.values.items() >= self.model.files().items()
+        )
+
+    def settle(self):
+        self.network.end_faults()
+        for master in self.members.values():
+            master.disk.repair()
+            master.paused_until = master.slow_until = 0.0
+            master.archive.damaged = False  # unless it was noticed
+        end = max(self.clock.now, *(master.threads_slow_until for master in self.members.values())) + CALL_TIMEOUT_S
+        self.run_until(lambda: self.clock.now > end, SETTLE_S, "end their requests")
+        self.on_leader(self.clients.read_all, "answer reads")
+        self.on_leader(self.clients.write_once, "accept a write")
+        masters = self.members.values()
+        self.run_until(lambda: all(map(self._is_current, masters)), SETTLE_S, "apply the log")
+        for master in masters:
+            for name in self.model.files():  # only a read notices damage
+                if master.files.values.get(name, b"") is None:
+                    master.loop.create_task(master.values.read_own(name))
+        self.run_until(
+            lambda: all(m.files.values.keys() <= self.model.files().keys() for m in masters),
+            SETTLE_S,
+            "delete garbage",
+        )
+        self.run_until(lambda: all(map(self._has_all, masters)), SETTLE_S, "complete their copies")
+        self.run_until(lambda: not any(m.copy.behind or m.values.missing for m in masters), SETTLE_S, "report that")
+        self.run_until(lambda: not any(m.node._snapshots.saving for m in masters), SETTLE_S, "end their snapshots")
+        self.run_until(self._settled, SETTLE_S, "agree")
+        for master in masters:
+            self.model.check_archive(master.name, master.archive)
