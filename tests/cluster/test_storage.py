@@ -25,6 +25,13 @@ SHORT_LOG = """
 import functools, tiflow.raft.driver as driver
 driver.Limits = functools.partial(driver.Limits, kept_entries=0)
 """
+#: a job can have one checkpoint, and each backup breaks after its first parts
+FAILING = """
+import msgspec, tiflow, tiflow.master.leader as leader, tiflow.master.storage.values as values
+leader.LIMITS = msgspec.structs.replace(leader.LIMITS, job_checkpoints_max=1)
+def fail(*_): raise tiflow.Unavailable("no answer")
+values.Values.find = fail
+"""
 
 
 def add_job(client: tiflow.Client, id: str) -> None:
@@ -78,7 +85,9 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
     cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)
     client = cluster.client()
+    assert client.cluster_status().metadata.place == "masters", "from the first request on"
     fill(client)
+    assert not list(cluster.directory.glob("*/metadata.db"))
     cluster.kill("m1")
     client.delete("deleted")
     expected = contents(client)
@@ -144,6 +153,43 @@ def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
             backup_file.verify(damaged, tmp_path / f"scratch-{number}")
 
 
+def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path):
+    cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE)
+    client, directory = cluster.client(), cluster.data_dir("m1")
+    add_job(client, "active")
+    client.raft_snapshot()
+    files(cluster, "m1")[-1].write_bytes(b"damaged")
+    assert "lacks the values of 1 checkpoints;" in cluster.cli("cluster", "backup", str(tmp_path / "online")).stderr
+
+    cluster.kill("m1")
+    for path in directory.glob("raft/archive.db*"):
+        path.write_bytes(b"damaged" * 1_000)
+    assert "archived jobs;" in cluster.cli("raft", "backup", str(directory), str(tmp_path / "offline")).stderr
+    shutil.rmtree(directory)
+    address = cluster.addresses["m1"]
+    own = "--data-dir", str(directory), "--advertise-addr", address, "--peers", address
+    assert "use --allow-loss" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own).stderr
+    assert (
+        "without the values" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
+    )
+    cluster.restart("m1")
+    assert client.checkpoints("active").get("small") == b"active"
+
+
+def test_failed_requests_end_and_leave_no_files(new_cluster):
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
+    client = cluster.client()
+    client.run_command(["true"], id="job", selectors=["nowhere"])
+    checkpoints = client.checkpoints("job", attempt=1)
+    checkpoints.put("first", LARGE)
+
+    with pytest.raises(tiflow.ResourceExhausted):
+        checkpoints.put("second", LARGE)
+    eventually(lambda: len(files(cluster, "m1")) == 1)
+    with pytest.raises(tiflow.Unavailable):
+        sum(map(len, cluster.client(timeout_s=1).backup()))
+
+
 def damaged_copies(path: Path) -> Iterator[Path]:
     """Yield a backup without each of its members, with a changed byte, and cut off."""
     copy, data = path.with_name("damaged"), path.read_bytes()
@@ -185,9 +231,11 @@ def test_the_metadata_moves_to_mysql_and_back_while_it_is_used(new_cluster, own_
     client = cluster.client(timeout_s=60)
     fill(client)
     expected = contents(client)
-    with pytest.raises(tiflow.FailedPrecondition, match="nothing has been moved") as refused:
-        client.move_metadata("mysql+pymysql://user:secret@127.0.0.1:1/none")
-    assert "secret" not in str(refused.value)
+    nowhere = "127.0.0.1:1/none"
+    for wrong in (f"u:secret@{nowhere}", f"u:a@secret@{nowhere}", f"{nowhere}?password=secret", f"{nowhere}?foo=1"):
+        with pytest.raises(tiflow.TiflowError, match=r"nothing has been moved|more than one @") as refused:
+            client.move_metadata(f"mysql+pymysql://{wrong}")
+        assert "secret" not in str(refused.value)
 
     with counting(client):
         assert "are in mysql" in cluster.cli("metadata", "move", "--to", url).stdout

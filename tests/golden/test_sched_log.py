@@ -499,7 +499,8 @@ class Recorder:
         if step == 20:
             imported = WriteCheckpoints(1, IMPORTED, 0, puts, fences={"": 2})
             self.propose(SetStorage(DATABASE, "mysql://db", "001"), imported, ImportJobs(((1, b"r"), (uid, b"r"))))
-            self.propose(SetStorage(MASTERS), WriteCheckpoints(uid, COPIED, 1, puts), DeleteArchived((1,)))
+            back = SetStorage(MASTERS, old_place=DATABASE)
+            self.propose(back, WriteCheckpoints(uid, COPIED, 1, puts), DeleteArchived((1,)))
         elif step > 20:
             write = WriteCheckpoints(uid, "w", 2, puts[step % 2 :], ("small",), f"{step + 1:03}")
             self.propose(write, replace(write, attempt=1))

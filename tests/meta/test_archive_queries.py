@@ -6,6 +6,8 @@ from contextlib import closing
 import sqlalchemy as sa
 
 from tiflow.meta.archive_file import ArchiveFile, Page
+from tiflow.meta.job_records import JobRecord
+from tiflow.meta.records import EventRow
 
 JOBS = 20_000
 FILL = f"""
@@ -14,6 +16,14 @@ INSERT INTO jobs
 SELECT n, 'job-' || n, '', iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 1, 1, 0, 0, 1, 1, 1, n
 FROM numbers
 """
+
+
+def test_a_change_that_adds_events_is_read_without_the_other_rows_of_its_job(tmp_path):
+    changes = tuple((at, JobRecord(7, events=(EventRow(7, at, 1, 0, "paused", ""),))) for at in (1, 2, 3))
+    with closing(ArchiveFile(tmp_path)) as archive:
+        archive.write(Page(0, 4, (*changes, (4, JobRecord(7, body=b"large")))))
+
+        assert archive.read(0, 3) == Page(0, 3, changes)
 
 
 def test_no_query_reads_all_jobs(tmp_path):

@@ -11,8 +11,9 @@ from tests.meta.test_projector import in_database
 from tiflow.errors import FailedPrecondition
 from tiflow.master import takeover
 from tiflow.meta.checkpoints import Checkpoints, ForeignDatabase, Holder, Write
+from tiflow.meta.moving import Source
 from tiflow.meta.tables import JOB_FENCES, open_engine
-from tiflow.meta.takeover import adopt, find
+from tiflow.meta.takeover import adopt, find, foreign_jobs
 from tiflow.sched.commands import RestoreJob
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -52,6 +53,19 @@ async def test_a_job_that_cannot_be_restored_does_not_block_the_others(url: str)
         assert connection.execute(sa.select(JOB_FENCES)).all() == []
     with pytest.raises(ForeignDatabase, match="belongs to cluster new, but this is lost"):
         lost_leader.write([Write(holder, "k", b"late", 7)])
+    engine.dispose()
+
+
+def test_a_database_from_which_the_metadata_has_moved_is_not_taken_over(url: str) -> None:
+    state = State("lost")
+    state.put("canceled-later", state="Running")
+    write(url, state)
+    engine = open_engine(url)
+    Source(engine, "lost").abandon(100)
+
+    with pytest.raises(FailedPrecondition, match="is outdated"):
+        find(engine, "new")
+    assert (find(engine, "new", required=False), foreign_jobs(engine, "lost")) == (None, 0)
     engine.dispose()
 
 

@@ -1,14 +1,15 @@
 """`tiflow raft backup` for a stopped cluster, and `restore` for its backups and those of `tiflow cluster backup`."""
 
+import re
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import print_fields, print_json, size
+from tiflow.cli.common import echo, print_fields, print_json, size
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
 if TYPE_CHECKING:
@@ -36,13 +37,15 @@ def backup(data_dir: Path, file: Path, *, as_json: bool) -> None:
 def save(parts: Iterable[bytes], file: Path, as_json: bool) -> None:
     """Write a backup, and show what it contains."""
     from tiflow.master.storage import backup_file
-    from tiflow.sched.machine import Machine
 
     with _disk_errors(file):
-        made = backup_file.save(parts, file)
-    machine = Machine()
-    machine.restore(made.state)
-    show_facts({"file": str(file), "size": file.stat().st_size} | facts(made, machine.state), as_json)
+        backup_file.save(parts, file)
+    with closing(backup_file.Reader(file)) as made:
+        found = {"file": str(file), "size": file.stat().st_size} | facts(made.backup, made.machine.state)
+        if lacking := made.lacks():
+            found["archive_and_checkpoints"] = "incomplete"
+            echo(f"warning: {file} lacks {lacking}; only other masters or older backups can have them", err=True)
+    show_facts(found, as_json)
 
 
 @click.command()
@@ -81,7 +84,7 @@ def _local_file(source: str) -> Iterator[Path]:
             if not place.is_local:
                 place.files.get_file(path, str(file))
         except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
-            raise InvalidArgument(f"{source}: cannot be read: {error}") from None
+            raise InvalidArgument(re.sub(r"://\S*@", "://***@", f"{source}: cannot be read: {error}")) from None
         yield file
 
 
@@ -110,7 +113,7 @@ def _disk_errors(path: Path | str) -> Iterator[None]:
     help="Advertise addresses of all new masters, including this one. Default: a single master.",
 )
 @click.option("--name", help="Name of a single master. Default: the advertise address.")
-@click.option("--allow-loss", is_flag=True, help="Accept backups of a minority; the newest changes may be lost.")
+@click.option("--allow-loss", is_flag=True, help="Accept backups of a minority, or incomplete ones.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def restore(
     files: tuple[str, ...],
@@ -148,7 +151,8 @@ def restore(
             paths, data_dir / "raft", name=itself, members=tuple(sorted(members)), allow_loss=allow_loss
         )
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
-    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id}, as_json)
+    lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
+    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost, as_json)
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:

@@ -75,12 +75,13 @@ def status(config: str | None, url: str | None, *, as_json: bool) -> int:
     """
     from tiflow.meta import schema
     from tiflow.meta.store import read_projection
+    from tiflow.meta.tables import shown
 
     with _engine(config, url) as engine:
         version, newest = schema.current(engine), schema.known()[-1]
         found = read_projection(engine) if version == newest else None
     facts = {
-        "url": engine.url.render_as_string(hide_password=True),
+        "url": shown(engine.url),
         "version": version,
         "newest": newest,
         "cluster_id": found[0] if found is not None else "",

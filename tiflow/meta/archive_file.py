@@ -2,10 +2,12 @@
 
 One more table lists the job that each change has concerned. So another master gets only the jobs that have changed
 since its own position, with their current rows. These may include later changes, which does no harm: all are
-committed, and it writes them again in order.
+committed, and it writes them again in order. A job that runs for years has any number of changes that only add
+events; for these, only their own events are read.
 """
 
 import sqlite3
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,8 +17,9 @@ from msgspec import Struct
 from tiflow.meta import schema
 from tiflow.meta.history import History
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
+from tiflow.meta.records import EventRow
 from tiflow.meta.store import read_projection, upsert
-from tiflow.meta.tables import PROJECTION
+from tiflow.meta.tables import JOB_EVENTS, PROJECTION
 from tiflow.sched.archive import ALL_JOBS
 from tiflow.sched.model import MASTERS
 
@@ -26,6 +29,9 @@ CHANGES = sa.Table(
     sa.MetaData(),
     sa.Column("number", sa.Integer, primary_key=True, autoincrement=False),
     sa.Column("uid", sa.BigInteger, nullable=False),
+    # the revisions of the events, if the change has nothing else
+    sa.Column("first", sa.BigInteger),
+    sa.Column("last", sa.BigInteger),
 )
 
 
@@ -64,7 +70,7 @@ class ArchiveFile:
             connection.execute(upsert("sqlite", PROJECTION), position)
             write_records(connection, (record for _, record in page.changes))
             if page.changes:
-                connection.execute(CHANGES.insert(), [{"number": at, "uid": one.uid} for at, one in page.changes])
+                connection.execute(CHANGES.insert(), [_change_row(*change) for change in page.changes])
             for number, record in page.changes:
                 if record.uid == ALL_JOBS:
                     connection.execute(CHANGES.delete().where(CHANGES.c.number < number))
@@ -75,8 +81,7 @@ class ArchiveFile:
         with self._engine.connect() as connection:
             connection.exec_driver_sql("BEGIN")  # all queries see the same version
             rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
-            records = read_records(connection, [row.uid for row in rows], checkpoints=True)
-        changes = tuple((row.number, record) for row, record in zip(rows, records, strict=False))
+            changes = tuple(_read_changes(connection, rows))
         return Page(after, until if len(changes) == len(rows) < PAGE_JOBS else changes[-1][0], changes)
 
     def set_aside(self) -> None:
@@ -97,6 +102,27 @@ class ArchiveFile:
             with self._engine.begin() as connection:  # in MySQL, every index ends with the primary key anyway
                 connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS jobs_by_state_and_uid ON jobs (state, uid)")
             self._has_tables = True
+
+
+def _change_row(number: int, record: JobRecord) -> dict[str, int | None]:
+    first = last = None
+    if record == JobRecord(record.uid, events=record.events):
+        first, last = (record.events[0].revision, record.events[-1].revision) if record.events else (0, 0)
+    return {"number": number, "uid": record.uid, "first": first, "last": last}
+
+
+def _read_changes(connection: sa.Connection, rows: Sequence[Any]) -> Iterator[tuple[int, JobRecord]]:
+    """Yield number and record of the first of these rows of CHANGES, as many as make a page."""
+    jobs = iter(read_records(connection, [row.uid for row in rows if row.first is None], checkpoints=True))
+    events = sa.select(JOB_EVENTS).order_by(*JOB_EVENTS.primary_key)
+    for row in rows:
+        if row.first is not None:
+            query = events.where(JOB_EVENTS.c.uid == row.uid, JOB_EVENTS.c.revision.between(row.first, row.last))
+            yield row.number, JobRecord(row.uid, events=tuple(EventRow(*one) for one in connection.execute(query)))
+        elif (record := next(jobs, None)) is not None:
+            yield row.number, record
+        else:
+            return
 
 
 def is_damage(error: BaseException | None) -> bool:

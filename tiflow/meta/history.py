@@ -18,9 +18,10 @@ from tiflow.meta.tables import (
     PROJECTION,
     TABLES_OF_A_JOB,
     TERMINAL,
+    UNFINISHED,
     reason,
 )
-from tiflow.sched.model import JobState, Saved
+from tiflow.sched.model import Saved
 from tiflow.sched.snapshot import decode_state
 from tiflow.sched.state import State
 
@@ -31,7 +32,7 @@ T = TypeVar("T")
 
 _COLUMNS = [JOBS.c[name] for name in JobRow.__struct_fields__]
 #: with IN, SQLite would use the index of states, and then sort all ended jobs
-HAS_ENDED = JOBS.c.state.not_in([state.value for state in JobState if state not in TERMINAL])
+HAS_ENDED = JOBS.c.state.not_in(UNFINISHED)
 
 
 class History:

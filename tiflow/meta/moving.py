@@ -22,6 +22,11 @@ from tiflow.parts import in_parts
 from tiflow.sched.model import Saved
 
 
+def is_abandoned(owner: str) -> bool:
+    """Whether the metadata has moved away from a database with this owner, or has not arrived there."""
+    return "/" in owner
+
+
 class Target:
     """The database to which the metadata of a cluster moves."""
 

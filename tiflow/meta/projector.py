@@ -21,7 +21,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from tiflow.meta.records import Batch, JobVersion, Refused
 from tiflow.meta.schema import NewerSchema
 from tiflow.meta.store import ForeignCluster, Position, Store
-from tiflow.meta.tables import is_outage, open_engine, reason
+from tiflow.meta.tables import is_outage, open_engine, reason, shown
 
 log = structlog.get_logger()
 
@@ -82,7 +82,7 @@ class Projector:
     ) -> None:
         """Prepare the projector without connecting. Raises InvalidArgument if `url` is invalid."""
         engine = open_engine(url)
-        self.url = engine.url.render_as_string(hide_password=True)
+        self.url = shown(engine.url)
         self._store = Store(engine, cluster_id)
         self._source = source
         self._guard = guard

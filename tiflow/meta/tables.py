@@ -128,9 +128,11 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
                 f"[metadata] url: {backend} is not supported; use sqlite:///FILE or "
                 "mysql+pymysql://USER:PASSWORD@HOST/DATABASE"
             )
+        if "@" in (parsed.host or ""):
+            raise InvalidArgument("[metadata] url: has more than one @; write it as %40 in a password")
         if not parsed.database or parsed.database == ":memory:":
             missing = "file" if backend == "sqlite" else "database"
-            raise InvalidArgument(f"[metadata] url: {parsed.render_as_string()} does not name a {missing}")
+            raise InvalidArgument(f"[metadata] url: {shown(parsed)} does not name a {missing}")
         timeouts = {
             "connect_timeout": CONNECT_TIMEOUT_S,
             "read_timeout": answer_timeout_s,
@@ -152,6 +154,11 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
         ) from error
     except ModuleNotFoundError as error:
         raise InvalidArgument(f"[metadata] url: the driver is not installed ({error}); use mysql+pymysql") from error
+
+
+def shown(url: sa.URL) -> str:
+    """Return a URL without its passwords, which may also be options."""
+    return url.difference_update_query([name for name in url.query if "pass" in name]).render_as_string()
 
 
 def is_outage(error: Exception) -> bool:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from tiflow.errors import FailedPrecondition
 from tiflow.meta import schema
 from tiflow.meta.history import History
+from tiflow.meta.moving import is_abandoned
 from tiflow.meta.records import JobRow
 from tiflow.meta.store import read_projection
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOB_FENCES, JOBS, PROJECTION, TERMINAL
@@ -47,7 +48,12 @@ def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluste
             "without this option"
         )
     cluster_id, position = found
-    if cluster_id == own_id:
+    if is_abandoned(cluster_id) and required:
+        raise FailedPrecondition(
+            "--restore-from-metadata: the database is outdated, because its cluster had the metadata on the masters "
+            "(`tiflow metadata move`); restore a backup of the cluster instead"
+        )
+    if cluster_id == own_id or is_abandoned(cluster_id):
         return None
     return LostCluster(cluster_id, position.revision, History(engine, cluster_id).unfinished())
 
@@ -55,7 +61,7 @@ def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluste
 def foreign_jobs(engine: sa.Engine, own_id: str) -> int:
     """Count the unfinished jobs, if the database belongs to another cluster. Only reads. Raises SQLAlchemyError."""
     found = read_projection(engine) if sa.inspect(engine).has_table(PROJECTION.name) else None
-    if found is None or found[0] == own_id:
+    if found is None or found[0] == own_id or is_abandoned(found[0]):
         return 0
     unfinished = sa.select(sa.func.count()).where(JOBS.c.state.not_in(TERMINAL))
     with engine.connect() as connection:

@@ -26,6 +26,7 @@ TIMEOUT_S = 15.0
 ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves time for others
 FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tried yet
 STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
+BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
 MESSAGE_BYTES_MAX = 16 << 20
@@ -150,8 +151,9 @@ class MasterChannel:
 
         If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
         `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
+        A stream without `limit_s` makes no progress by being reopened, so its timeout restarts only a few times.
         """
-        search = _Search(self, self.timeout_s)
+        search, breaks = _Search(self, self.timeout_s), 0
         while True:
             address = search.next_address()
             received, sent = False, request()
@@ -168,7 +170,7 @@ class MasterChannel:
                 else:
                     return
             except grpc.RpcError as error:
-                if received:
+                if received and (limit_s is not None or (breaks := breaks + 1) <= BREAKS_MAX):
                     search = _Search(self, self.timeout_s)
                 if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
                     search.failed(address, error)

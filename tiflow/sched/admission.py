@@ -33,6 +33,7 @@ from tiflow.sched.commands import (
     RetryTasks,
     SetHold,
     SetProject,
+    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -111,6 +112,7 @@ _ENDING = {
     ExpireJob,
     PruneJobs,
     SetHold,  # to move the cluster to larger disks
+    SetStorage,  # it releases files
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }

@@ -17,7 +17,12 @@ ALL_JOBS = 0  #: as the uid of a deletion
 
 def set_storage(draft: Draft, command: SetStorage) -> None:
     state = draft.state
-    draft.storage = Storage(command.place, command.url, state.revision)
+    if state.storage.place != command.old_place:
+        if state.storage.place == command.place:
+            return
+        raise FailedPrecondition("the place of the metadata has changed in the meantime; try again")
+    if command.place != command.old_place:
+        draft.storage = Storage(command.place, command.url, state.revision)
     draft.files_from = max(state.files_from, command.files_from)
     if command.place != MASTERS:
         draft.checkpoints += map(state.checkpoints.removal, state.checkpoints.jobs)

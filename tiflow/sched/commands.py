@@ -379,6 +379,7 @@ class SetStorage(Record, frozen=True, tag=36):
     place: str
     url: str = ""
     files_from: str = ""  #: see WriteCheckpoints
+    old_place: str = ""  #: as the leader has read it; the command does nothing if that has changed
 
 
 class WriteCheckpoints(Record, frozen=True, tag=37):

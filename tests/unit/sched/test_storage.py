@@ -61,9 +61,14 @@ def test_a_late_copy_or_import_does_not_overwrite_newer_values(cluster):
     cluster.replies(copy, WriteCheckpoints(uid, IMPORTED, 0, (SMALL,)))
 
     assert cluster.state.checkpoints.of(uid).values == {}
-    cluster.apply(SetStorage(DATABASE))
+    cluster.apply(SetStorage(DATABASE, old_place=MASTERS))
     with pytest.raises(FailedPrecondition, match="have been moved"):
         cluster.apply(WriteCheckpoints(uid, "", 1, (SMALL,)))
+
+
+def test_a_late_decision_does_not_undo_a_move(cluster):
+    with pytest.raises(FailedPrecondition, match="has changed"):
+        cluster.apply(SetStorage(DATABASE))
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,9 @@ import tempfile
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from itertools import groupby
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
+from itertools import count, groupby, takewhile
 from pathlib import Path
 from typing import IO, Final
 
@@ -28,7 +29,6 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.master.metadata import record_of
 from tiflow.meta.archive_file import ArchiveFile, Page
 from tiflow.meta.history import unpack_archive
-from tiflow.meta.job_records import JobRecord
 from tiflow.meta.tables import reason
 from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
@@ -36,9 +36,10 @@ from tiflow.raft.backup import Backup
 from tiflow.raft.identity import DirectoryLock, Identity
 from tiflow.raft.journal import sync_directory
 from tiflow.sched.archive import ALL_JOBS
+from tiflow.sched.checkpoint_table import CheckpointTable
 from tiflow.sched.draft import ArchiveChange
 from tiflow.sched.machine import Machine, UnreadableEntry
-from tiflow.sched.model import DATABASE, Storage
+from tiflow.sched.model import MASTERS, Storage
 from tiflow.sched.snapshot import decode_head
 from tiflow.sched.state import State
 
@@ -93,7 +94,8 @@ def _write(parts: Iterable[bytes], file: IO[bytes]) -> Backup:
 
 
 def parts_of_member(directory: Path) -> Iterator[bytes]:
-    """Yield the backup of the stopped master with this Raft directory. Raises FailedPrecondition."""
+    """Yield the backup of the stopped master with this Raft directory, without damaged values and pages; see
+    `Reader.lacks`. Raises FailedPrecondition."""
     machine, changes = Machine(), dict[int, ArchiveChange]()
     machine.on_archived = changes.__setitem__  # not to its file: the last entries may never be committed
     made = backup.read_member(directory, machine)
@@ -102,15 +104,11 @@ def parts_of_member(directory: Path) -> Iterator[bytes]:
     with DirectoryLock(directory), closing(ArchiveFile(directory)) as file:
         for name in machine.state.checkpoints.files:  # another master of the majority has those that are missing
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
-        try:
-            until = min(file.position(), machine.state.archived)
-            for page in _pages(file, until):
+        page = Page(0, 0)
+        with suppress(SQLAlchemyError):
+            for page in _pages(file, min(file.position(), machine.state.archived)):
                 yield from page_parts(page)
-        except SQLAlchemyError as error:
-            raise FailedPrecondition(f"{file.path}: {reason(error)}; back up the other masters") from None
-    for number in range(until + 1, machine.state.archived + 1):
-        if number not in changes:
-            raise FailedPrecondition(f"{file.path}: is incomplete; back up the other masters, or start this one once")
+    for number in takewhile(changes.__contains__, count(page.to + 1)):
         yield from page_parts(Page(number - 1, number, ((number, record_of(changes[number])),)))
 
 
@@ -128,34 +126,50 @@ class Reader:
         with self._reading(), path.open("rb") as file:
             self._zip = zipfile.ZipFile(path) if file.read(2) == b"PK" else None
             self._names = set(self._zip.namelist() if self._zip else ())
+            self._page_names = sorted(name for name in self._names if name.startswith("archive/"))
+            self.position = int(self._page_names[-1].removeprefix("archive/")) if self._page_names else 0
             self.backup = backup.decode(self._zip.read("state"), path) if self._zip else backup.load(path)
 
+    @cached_property
     def machine(self) -> Machine:
+        """The state to restore."""
         with self._reading():
             machine = Machine()
             machine.restore(self.backup.state)
+        if self.backup.online and (state := machine.state).storage.place != MASTERS:
+            # the database belongs to the old cluster, and what an unfinished move has copied from it is outdated
+            state.storage, state.archived, state.checkpoints = Storage(), 0, CheckpointTable()
         return machine
 
-    def pages(self, state: State) -> Iterator[Page]:
-        """Yield the archive as it was in `state`: the leader has read it later, when more jobs had been added."""
+    def lacks(self, others: "Sequence[Reader]" = ()) -> str:
+        """Return what its master had lost or not yet copied, except values that `others` have; "": nothing."""
+        state = self.machine.state
+        names = self._names.union(*(other._names for other in others))
+        values = sum(f"checkpoints/{name}" not in names for name in state.checkpoints.files)
+        parts = [f"the values of {values} checkpoints"] if values else []
+        if self.position < state.archived:
+            parts.append(f"up to {state.archived - self.position} archived jobs")
+        return " and ".join(parts)
+
+    def pages(self) -> Iterator[Page]:
         position = 0
-        for name in sorted(name for name in self._names if name.startswith("archive/")):
+        for name in self._page_names:
             assert self._zip is not None
             with self._reading():
                 page = msgpack.decode(self._zip.read(name), type=Page)
             if page.after != position:
-                break
+                raise InvalidArgument(f"{self.path}: a part of its archive is missing; back up again")
             position = page.to
-            yield Page(page.after, page.to, tuple((number, _as_of(state, record)) for number, record in page.changes))
-        if position != state.archived:
-            raise InvalidArgument(f"{self.path}: its archive is incomplete; back up again")
+            yield page
 
     def value(self, name: str) -> bytes | None:
         if self._zip is None or f"checkpoints/{name}" not in self._names:
             return None
         with self._reading():
             value = self._zip.read(f"checkpoints/{name}")
-        return value if matches(name, value) else None
+            if not matches(name, value):
+                raise ValueError(f"wrong hash of {name}")
+        return value
 
     def close(self) -> None:
         if self._zip is not None:
@@ -175,16 +189,11 @@ class Reader:
             raise InvalidArgument(f"{self.path}: is damaged ({error}); copy it again, or back up again") from None
 
 
-def _as_of(state: State, record: JobRecord) -> JobRecord:
-    if record.uid not in state.job_ids or record.deleted:
-        return record
-    return JobRecord(record.uid, events=tuple(event for event in record.events if event.revision <= state.revision))
-
-
 class Restored(Struct, frozen=True):
     identity: Identity
     backup: Backup
     state: State
+    lacks: str  #: see `Reader.lacks`
 
 
 def restore(
@@ -195,34 +204,30 @@ def restore(
         readers = [stack.enter_context(closing(Reader(path))) for path in paths]
         backups = [reader.backup for reader in readers]
         chosen = backup.newest(backups, allow_loss=allow_loss)
-        newest = readers[backups.index(chosen)]
-        machine = newest.machine()
-        state = machine.state
-        if chosen.online and state.storage.place == DATABASE:  # which belongs to the old cluster
-            state.storage = Storage()
-        lost = [file for file in state.checkpoints.files if not any(reader.value(file) for reader in readers)]
-        if lost and not allow_loss:
+        newest = max((one for one in readers if one.backup.state == chosen.state), key=lambda one: one.position)
+        state, head = newest.machine.state, decode_head(chosen.state)
+        if (lacking := newest.lacks(readers)) and not allow_loss:
             raise FailedPrecondition(
-                f"{newest.path}: lacks the values of {len(lost)} checkpoints; add the backups of other masters, or "
-                "use --allow-loss, after which these keys cannot be read until they are written or deleted"
+                f"{newest.path}: lacks {lacking}; add the backups of other masters, or use --allow-loss"
             )
-        if state.storage != decode_head(chosen.state).storage:
-            chosen = replace(chosen, state=b"".join(machine.snapshot()))
+        if chosen.online and head.format >= Storage.since and head.storage.place != MASTERS:
+            chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
             values = ValueFiles(directory)
             values.open()
-            for file in state.checkpoints.files.keys() - lost:
-                values.write(file, next(filter(None, (reader.value(file) for reader in readers))))
+            for file in state.checkpoints.files:
+                if value := next(filter(None, (reader.value(file) for reader in readers)), None):
+                    values.write(file, value)
             with closing(ArchiveFile(directory)) as archive:
                 try:
-                    for page in newest.pages(state):
+                    for page in newest.pages():
                         archive.write(page)
                 except SQLAlchemyError as error:
                     raise FailedPrecondition(f"{archive.path}: {reason(error)}") from None
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
-    return Restored(identity, chosen, state)
+    return Restored(identity, chosen, state, lacking)
 
 
 def verify(path: Path, scratch: Path) -> tuple[Restored, int]:
@@ -240,8 +245,9 @@ def verify(path: Path, scratch: Path) -> tuple[Restored, int]:
     for name in restored.state.checkpoints.files:
         check(ValueFiles(scratch).read(name) is not None, f"the checkpoint file {name}")
     with closing(Reader(path)) as reader, closing(ArchiveFile(scratch)) as file:
+        check(reader.position == restored.state.archived, "a part of the archive")
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
-        for record in (record for page in reader.pages(restored.state) for _, record in page.changes):
+        for record in (record for page in reader.pages() for _, record in page.changes):
             if record.deleted and record.uid == ALL_JOBS:
                 expected.clear()
             elif record.deleted:

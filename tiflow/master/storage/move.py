@@ -14,7 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.master.archive import BEHIND_MAX, Archive
 from tiflow.master.metadata import StateSource
 from tiflow.master.proposer import Proposer
@@ -25,7 +25,7 @@ from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS, JobRecord
 from tiflow.meta.moving import Source, Target
 from tiflow.meta.schema import NewerSchema
-from tiflow.meta.tables import open_engine, reason
+from tiflow.meta.tables import open_engine, reason, shown
 from tiflow.parts import in_parts
 from tiflow.raft.node import RaftNode
 from tiflow.sched.checkpoints import IMPORTED
@@ -52,6 +52,7 @@ class Move:
         self._raft = raft
         self._machine = machine
         self._propose = partial(proposer.propose, term=raft.term)
+        self._from = machine.state.storage.place
         self._archive = archive
         self._copy = copy
         self._values = values
@@ -64,27 +65,33 @@ class Move:
         engine, cluster_id = open_engine(url), self._raft.cluster_id
         try:
             await self._archive.changes.close()
-            if self._machine.state.storage.place == MASTERS:
+            if self._from == MASTERS:
                 await self._to_database(Target(engine, cluster_id), url)
             else:
                 await self._to_masters(Source(engine, cluster_id))
         except Exception as error:
             self._archive.changes.is_open = self._archive.requests.is_open = True
-            if isinstance(error, SQLAlchemyError | NewerSchema):
-                raise FailedPrecondition(f"{engine.url}: {reason(error)}; nothing has been moved") from None
-            raise
+            with suppress(TiflowError):
+                await self._set_storage(self._from)  # drops what was imported
+            if isinstance(error, TiflowError) and not isinstance(error, NewerSchema):
+                raise
+            # for wrong options in the URL, the driver raises errors of any type
+            raise FailedPrecondition(f"{shown(engine.url)}: {reason(error)}; nothing has been moved") from None
         finally:
             engine.dispose()
+
+    async def _set_storage(self, place: str, url: str = "") -> None:
+        await self._propose(SetStorage(place, url, self._values.files_from(self._raft.term), self._from))
 
     # ---- to a database
 
     async def _to_database(self, target: Target, url: str) -> None:
         await asyncio.to_thread(target.inspect)
-        await self._propose(SetStorage(MASTERS))  # proves that no other leader has moved it before `inspect`
+        await self._set_storage(MASTERS)  # proves that no other leader has moved it before `inspect`
         await asyncio.to_thread(target.claim)
         await self._export_jobs(target)
         await self._archive.requests.close()
-        await self._propose(SetStorage(MASTERS))  # is applied after the writes whose callers have given up
+        await self._set_storage(MASTERS)  # is applied after the writes whose callers have given up
         await self._export_jobs(target)
         table = self._machine.state.checkpoints
         with self._values.kept(set(table.files)):
@@ -98,7 +105,7 @@ class Move:
                 await asyncio.to_thread(target.write_fences, uid, dict(job.fences))
         await self._export_jobs(target)
         await asyncio.to_thread(target.complete)
-        await self._propose(SetStorage(DATABASE, url, self._values.files_from(self._raft.term)))
+        await self._set_storage(DATABASE, url)
 
     async def _export_jobs(self, target: Target) -> None:
         """Write what has changed since the last call: the archive, and then the jobs in the state."""
@@ -118,9 +125,9 @@ class Move:
     # ---- to the masters
 
     async def _to_masters(self, source: Source) -> None:
-        storage, after_uid = self._machine.state.storage, 0
+        after_uid = 0
         with_checkpoints = await asyncio.to_thread(source.jobs_with_checkpoints)
-        await self._propose(SetStorage(storage.place, storage.url))  # drops what an earlier move has imported
+        await self._set_storage(self._from)  # drops what an earlier move has imported
         while records := await asyncio.to_thread(source.records, after_uid):
             after_uid, parts = records[-1].uid, []
             for record in records:
@@ -138,7 +145,7 @@ class Move:
         for uid in sorted(await asyncio.to_thread(source.jobs_with_checkpoints)):
             if uid in self._machine.state.job_ids:
                 await self._import_checkpoints(source, uid)
-        await self._propose(SetStorage(MASTERS))
+        await self._set_storage(MASTERS)
         with suppress(SQLAlchemyError):
             await asyncio.to_thread(source.abandon, self._machine.state.revision)
 

@@ -20,9 +20,11 @@ import structlog
 
 from tiflow.clock import Clock
 from tiflow.config.settings import MasterConfig
+from tiflow.errors import NoSpace
 from tiflow.master.storage import backup_file
 
 RETRY_S = 60.0
+RESERVE_BYTES = 256 << 20  #: a backup leaves this much free, because the log may be on the same disk
 _TIME = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"tiflow-(?P<cluster>[\w-]+)-(?P<time>\d{8}T\d{6}Z)\.backup")
 
@@ -58,12 +60,12 @@ class Destination:
             os.makedirs(self.path, 0o700, exist_ok=True)
             for incomplete in Path(self.path).glob(f".tiflow-{cluster_id}-*"):
                 shutil.rmtree(incomplete, ignore_errors=True)
-            backup_file.save(parts, Path(path))
+            backup_file.save(_within_space(parts, self.path), Path(path))
             return path
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(0o700)
         try:
-            backup_file.save(parts, scratch / "backup")
+            backup_file.save(_within_space(parts, str(scratch)), scratch / "backup")
             self.files.makedirs(self.path, exist_ok=True)
             self.files.put_file(str(scratch / "backup"), f"{path}.tmp")
             self.files.mv(f"{path}.tmp", path)
@@ -118,6 +120,13 @@ class ScheduledBackups:
             for _, old in earlier[: max(0, len(earlier) + 1 - self._settings.keep)]:
                 destination.files.rm_file(old)
             return now_ms
+
+
+def _within_space(parts: Iterator[bytes], directory: str) -> Iterator[bytes]:
+    for part in parts:
+        if shutil.disk_usage(directory).free < RESERVE_BYTES:
+            raise NoSpace(f"{directory}: less than {RESERVE_BYTES >> 20} MiB are free; delete old backups")
+        yield part
 
 
 def _from_loop(parts: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:

@@ -43,7 +43,7 @@ from tiflow.spec.record import check_format
 from tiflow.spec.views import MoveInfo
 
 PROGRESS_S = 1.0  #: a request for a move is answered after this time, and then repeated
-DECIDE_S = 1.0
+DECIDE_S, RELEASE_S = 1.0, 2.0
 IGNORED_URL = "metadata.url is ignored, because the masters have the metadata; `tiflow metadata move` moves it"
 
 log = structlog.get_logger()
@@ -117,7 +117,7 @@ class StorageService:
         state, url = self._machine.state, self._config.metadata.url
         has_old_file = self.archive is not None or Path(self._config.data_dir, OLD_FILE).exists()  # noqa: ASYNC240
         if state.format >= SetStorage.since and not state.storage.place and (url or not has_old_file):
-            with suppress(NoSpace):  # `lead` tries again
+            with suppress(NoSpace, FailedPrecondition):  # `lead` tries again, unless a move has decided
                 await self._proposer.propose_internal(SetStorage(DATABASE if url else MASTERS))
 
     @contextmanager
@@ -145,13 +145,22 @@ class StorageService:
 
     async def lead(self, archive: Archive) -> None:
         """Run the background tasks of a term. Return when the metadata has moved, which needs another archive."""
-        tasks = [asyncio.create_task(work) for work in (archive.run(), self.backups.run(), self._decide_later())]
+        works = archive.run(), self.backups.run(), self._decide_later(), self._release_files(self._raft.term)
+        tasks = [asyncio.create_task(work) for work in works]
         try:
             await self._moved.wait()
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _release_files(self, term: int) -> None:
+        """Let the masters delete the files of writes that have failed, even if no other write follows."""
+        while self._machine.state.storage.place == MASTERS:
+            await asyncio.sleep(RELEASE_S)
+            if self._values.is_used and (files_from := self._values.files_from(term)):
+                with suppress(TiflowError):
+                    await self._proposer.propose(SetStorage(MASTERS, "", files_from, MASTERS), term)
 
     async def _decide_later(self) -> None:
         """After an upgrade from format 2, move the contents of the leader's old SQLite file to all masters."""
@@ -167,6 +176,8 @@ class StorageService:
     async def move_metadata(self, request: api.MoveMetadata, caller: Caller) -> MoveInfo:
         await self._raft.barrier()
         check_format(SetStorage(MASTERS), self._machine.state.format)
+        if self._move is not None and not self._move[2].done():
+            return await self._continue_move(request.to)
         if request.to == self._location():
             return MoveInfo(done=True)
         if request.to != MASTERS:
@@ -224,7 +235,8 @@ class StorageService:
         await self._raft.barrier()
         # no await in between: all describe the same state
         state, node, slices = self._machine.state, self._raft.status(), self._machine.snapshot()
-        until, names = (0, set()) if state_only else (state.archived, set(state.checkpoints.files))
+        is_whole = not state_only and state.storage.place == MASTERS
+        until, names = (state.archived, set(state.checkpoints.files)) if is_whole else (0, set())
         storage, position = state.storage, 0
         with self._values.kept(names):
             yield backup.head(backup.online(node, self._members))
@@ -232,7 +244,9 @@ class StorageService:
                 yield data
                 await asyncio.sleep(0)
             for name in sorted(names):
-                for part in backup_file.value_parts(name, await self._values.read(name)):
+                if (value := await self._values.find(name)) is None:  # all the rest still needs a backup
+                    log.error("backup_incomplete", throttle="backup", reason=f"no master has the checkpoint {name}")
+                for part in backup_file.value_parts(name, value or b""):
                     yield part
         while position < until:
             page = await self._copy.read(partial(ArchiveFile.read, after=position, until=until), until)

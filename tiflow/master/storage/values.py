@@ -30,7 +30,7 @@ class Values:
     """Methods belong to the event loop's thread. `open` must be called first, and `run` must be active."""
 
     def __init__(self, files: ValueFiles, machine: Machine, peers: Peers) -> None:
-        self.missing = 0  #: number of values that this master lacks
+        self._missing = 0  #: in the last round
         self._files = files
         self._machine = machine
         self._peers = peers
@@ -43,6 +43,16 @@ class Values:
         self._writes: set[asyncio.Task[TiflowError | None]] = set()
         self._threads = Threads(3)
         self._wake = Wakeup()
+
+    @property
+    def missing(self) -> int:
+        """The number of values that this master lacks."""
+        return max(self._missing, len(self._machine.state.checkpoints.files) - len(self._present))
+
+    @property
+    def is_used(self) -> bool:
+        """Whether this master has files, or has sent some to others."""
+        return bool(self._present or self._number)
 
     def open(self) -> None:
         """Raises OSError."""
@@ -124,6 +134,13 @@ class Values:
 
     async def read(self, name: str) -> bytes:
         """Return a value from any master. Raises Unavailable, also if it has been replaced and deleted."""
+        if (value := await self.find(name)) is None:
+            raise Unavailable(f"no master has the file {name} of a checkpoint; write or delete its key")
+        return value
+
+    async def find(self, name: str) -> bytes | None:
+        """Like `read`, but return None if the value is lost: all masters answer that they lack it."""
+        answers = 0
         with self.kept((name,)):
             if (value := await self.read_own(name)) is not None:
                 return value
@@ -131,6 +148,9 @@ class Values:
             with suppress(Unavailable):
                 if (value := await self._peers.read_value(address, name)) is not None:
                     return value
+                answers += 1
+        if answers == len(self._peers.addresses) and name in self._machine.state.checkpoints.files:
+            return None
         raise Unavailable(f"no master that answers has the file {name} of a checkpoint")
 
     @contextmanager
@@ -148,7 +168,7 @@ class Values:
         while True:
             await self._delete_garbage()
             missing = self._machine.state.checkpoints.files.keys() - (self._present - self._unreadable)
-            self.missing = len(missing)
+            self._missing = len(missing)
             waiting = {name: None for name in waiting if name in missing}
             for name in list(waiting)[:FETCHES_PER_ROUND]:
                 del waiting[name]  # after a failure, the others go first
