@@ -52,12 +52,13 @@ def test_jobs_keep_running_while_one_master_becomes_three(new_cluster: Callable[
 def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
-    """The executor is not told the address of the new master, so it runs its task until its lease ends."""
+    """The executor is told a wrong address of the new master. It runs its task until its lease ends."""
+    foreign = new_cluster(masters=1, executors=0)
     old, file, hold_s = new_cluster(masters=1, executors=1, master_config=CONFIG), tmp_path / "marks", 8
     old.client().run_python("marks:hold", [[str(file), 600]], path=WORK)
     eventually(lambda: marks.read(file))
     began_s = time.monotonic()
-    assert not old.client().hold(hold_s).unconfirmed
+    assert not old.client().hold(hold_s, new_masters=foreign.master_addrs).unconfirmed
     old.kill("m1")
     killed_s = time.monotonic()
 
@@ -71,5 +72,5 @@ def test_the_task_of_an_executor_that_is_cut_off_moves_only_after_the_hold(
     assert began_s + TTL_S < max(one["at"] for one in marks.read(file) if one["attempt"] == 1) < moved_s
     assert moved_s > started_s + hold_s - (killed_s - began_s), "time without a leader is not counted"
     assert new.client().cluster_status().hold is None
-    old.kill_host("e1")  # it has no master to sign off from
+    assert old.wait_exit("e1") == 5, "the other cluster refuses it"
     new.kill_host("e2")

@@ -537,7 +537,8 @@ class Session:
 
     def _refused(self, refused: pb.Refused) -> None:
         error_type = _REFUSALS.get(refused.code)
-        if error_type is None:  # temporary, for example UNAVAILABLE
+        # temporary, for example UNAVAILABLE; during a hold, a new master may have been started before its restore
+        if error_type is None or self._hold.revision:
             self._refused_since = None
             raise _Disconnect(f"{refused.code}: {refused.reason}")
         if error_type is errors.AlreadyExists:

@@ -378,7 +378,8 @@ class Driver:
     def _on_durable(self, position: int) -> None:
         if self._running:
             self._mark_durable(position)
-            if self._core.busy:  # committed entries can be applied now
+            # committed entries can be applied now; without peers, no reply would cause the tick that commits them
+            if self._core.busy or not self._core.peers:
                 self._tick_soon()
 
     def _mark_durable(self, position: int) -> None:

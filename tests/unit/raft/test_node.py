@@ -319,6 +319,18 @@ async def test_a_damaged_snapshot_prevents_the_start(make_cluster):
 # --- membership
 
 
+async def test_a_single_master_commits_and_reads_without_waiting_for_a_timer(make_cluster, monkeypatch):
+    cluster = make_cluster(["m1"])
+    await cluster.start()
+    leader = await cluster.leader()
+    monkeypatch.setattr(leader, "_arm_timer", lambda pause: None)
+
+    async with asyncio.timeout(10):
+        for entry in numbered(5):
+            await propose(leader, entry)
+            await leader.barrier()
+
+
 async def test_a_single_master_keeps_its_entries_after_a_restart(make_cluster):
     cluster = make_cluster(["m1"])
     await cluster.start()
