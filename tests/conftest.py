@@ -18,7 +18,15 @@ if os.environ.get("CI") == "true":
     settings.load_profile("ci")
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
-SLOW = ("tests/sim/", "tests/unit/sched/test_machine.py", "tests/cluster/", "tests/hostile/", "tests/meta/")
+SLOW = (
+    "tests/sim/",
+    "tests/unit/sched/test_machine.py",
+    "tests/cluster/",
+    "tests/upgrade/",
+    "tests/unit/test_documentation_site.py",
+    "tests/hostile/",
+    "tests/meta/",
+)
 
 
 def pytest_configure() -> None:

@@ -12,7 +12,13 @@ from tests.mysql import new_server
 from tiflow.rpc import api
 
 #: size of a value, number of puts, of concurrent callers, and of keys
-LOADS = ((1 << 10, 1_000, 1, 1_000), (1 << 10, 10_000, 64, 5_000), (128 << 10, 1_000, 8, 50), (2 << 20, 200, 4, 20))
+LOADS = (
+    (1 << 10, 1_000, 1, 1_000),
+    (1 << 10, 10_000, 64, 5_000),
+    (128 << 10, 500, 8, 50),
+    (512 << 10, 300, 8, 50),
+    (2 << 20, 100, 4, 20),
+)
 
 
 def main() -> None:

@@ -390,7 +390,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state.py", "job.spec.framework and not job.ended_at_ms", "job.spec.framework"),
     (
         "state.py",
-        "in_order = (self.jobs[job_id] for job_id in self.job_ids.values())",
+        "in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]",
         "in_order = self.jobs.values()",
     ),
     # compatibility with older masters

@@ -192,7 +192,7 @@ class RaftNode(Driver):
             snapshot_index=self._snapshots.index,
             snapshot_age_s=self._snapshots.age_s(),
             learner=not core.may_vote,
-            disk=self._guard.space,
+            disk=journal.space,  # as of the last tick, which is what proposals see
             peers=tuple(self._peer_status(peer) for _, peer in sorted(core.peers.items())) if self.is_leader else (),
         )
 

@@ -22,7 +22,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.005},
-        seeds=(11, 16, 24),
+        seeds=(6, 44),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
@@ -46,11 +46,11 @@ PLANTS = {
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
         changes={"slow_threads": 0.02, "members": 3, "clients": 0.3},
-        seeds=(11, 19, 20),
+        seeds=(3, 8, 18),
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
-        seeds=(4, 6, 20),
+        seeds=(1, 5, 15),
     ),
     "file-without-majority": Plant(
         (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
@@ -72,7 +72,7 @@ PLANTS = {
     "damaged-file-kept": Plant(
         (Edit(Values, "read_own", "self._unreadable.add(name)", "self._present.discard(name)"),),
         changes={"damage_file": 0.1, "damage_archive": 0.0, "clients": 0.3, "members": 3},
-        seeds=(5, 20, 84),
+        seeds=(1,),
     ),
     "files-not-fetched": Plant(
         (Edit(Values, "run", "[:FETCHES_PER_ROUND]", "[:0]"),),

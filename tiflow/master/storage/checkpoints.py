@@ -25,6 +25,9 @@ INLINE_BYTES_MAX, JOB_INLINE_BYTES_MAX, ALL_INLINE_BYTES_MAX = 64 << 10, 16 << 2
 #: A job that writes faster than this for more than BURST_S is slowed down.
 PUTS_PER_S, INLINE_BYTES_PER_S, FILE_BYTES_PER_S, BURST_S = 5_000, 8 << 20, 200 << 20, 1.0
 COMMAND_BYTES, COMMAND_PUTS = 1 << 20, 500
+#: Concurrent small writes wait for a multiple of this time, so that they share an entry and its fsync. gRPC accepts
+#: calls one by one, which would give each its own.
+GROUP_S = 0.004
 
 
 class ReplicatedCheckpoints:
@@ -59,6 +62,8 @@ class ReplicatedCheckpoints:
         try:
             await self.inherit(self._job(holder), wait_s)
             await self._limit_rate(holder.uid, size)
+            if size <= INLINE_BYTES_MAX and self._queued_bytes > size:
+                await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
             puts = () if value is None else (Saved(key, size, holder.attempt, self._proposer.wall_ms(), value),)
             await self.write(WriteCheckpoints(holder.uid, holder.name, holder.attempt, puts, () if puts else (key,)))
         finally:
