@@ -176,6 +176,7 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
             found = connection.execute(sa.text("SELECT id, state, total, succeeded FROM jobs"))
             return {id: (state, total, succeeded) for id, state, total, succeeded in found}
 
+    eventually(lambda: sa.inspect(engine).has_table("jobs"))  # jobs do not wait for the migrations
     eventually(lambda: rows() == {"good": ("Finished", 5, 5), "bad": (bad.info().state, 1, 0)})
     engine.dispose()
 
