@@ -233,7 +233,7 @@ def test_the_metadata_moves_to_mysql_and_back_while_it_is_used(new_cluster, own_
     expected = contents(client)
     nowhere = "127.0.0.1:1/none"
     for wrong in (f"u:secret@{nowhere}", f"u:a@secret@{nowhere}", f"{nowhere}?password=secret", f"{nowhere}?foo=1"):
-        with pytest.raises(tiflow.TiflowError, match=r"nothing has been moved|more than one @") as refused:
+        with pytest.raises(tiflow.TiflowError, match=r"nothing has been moved|more than one @|no option") as refused:
             client.move_metadata(f"mysql+pymysql://{wrong}")
         assert "secret" not in str(refused.value)
 

@@ -4,6 +4,8 @@ All values come from the replicated state: there are no defaults, auto-increment
 projecting a revision twice writes the same rows.
 """
 
+import inspect
+
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
@@ -143,7 +145,7 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
         connect_args = waits if parsed.get_driver_name() == "pymysql" else {}
         # hide_parameters: specs contain the environment of tasks, which must not appear in error messages.
         # pool_pre_ping: servers close idle connections after some hours, which is not an outage.
-        return sa.create_engine(parsed, hide_parameters=True, pool_pre_ping=True, connect_args=connect_args)
+        engine = sa.create_engine(parsed, hide_parameters=True, pool_pre_ping=True, connect_args=connect_args)
     except sa.exc.NoSuchModuleError as error:
         raise InvalidArgument(f"[metadata] url: {error}; use mysql+pymysql:// or sqlite:///") from error
     except sa.exc.ArgumentError as error:
@@ -154,6 +156,18 @@ def open_engine(url: str | sa.URL, *, answer_timeout_s: float = ANSWER_TIMEOUT_S
         ) from error
     except ModuleNotFoundError as error:
         raise InvalidArgument(f"[metadata] url: the driver is not installed ({error}); use mysql+pymysql") from error
+    if engine.driver == "pymysql":
+        _check_options(engine)
+    return engine
+
+
+def _check_options(engine: sa.Engine) -> None:
+    """Refuse options for which PyMySQL would raise a TypeError or AttributeError at each connection."""
+    driver, options = engine.dialect.loaded_dbapi, engine.dialect.create_connect_args(engine.url)[1]
+    if unknown := options.keys() - inspect.signature(driver.Connection).parameters.keys():
+        raise InvalidArgument(f"[metadata] url: PyMySQL has no option {min(unknown)!r}; correct or remove it")
+    if (charset := options.get("charset")) and driver.charset.charset_by_name(str(charset)) is None:
+        raise InvalidArgument(f"[metadata] url: charset={charset} is unknown; use utf8mb4")
 
 
 def shown(url: sa.URL) -> str:
