@@ -1,11 +1,17 @@
 """Generated ids."""
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from random import Random
 from uuid import UUID
 
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's base32: sorted, without i, l, o, u
 _TIME_CHARS = 7  # 35 bits of seconds: until the year 3058
 _RANDOM_CHARS = 5
+NEW_MS = 10_000
+
+_idle_clients: list[tuple[int, str, int]] = []  # pid, name, number of the last submission
 
 
 def new_id(rng: Random, now_ms: int) -> str:
@@ -18,6 +24,31 @@ def new_id(rng: Random, now_ms: int) -> str:
     return "j-" + "".join(_ALPHABET[number >> shift & 31] for shift in shifts)
 
 
+def is_new_id(job_id: str, now_ms: int) -> bool:
+    """Whether an id from `new_id` was generated within NEW_MS of this time."""
+    seconds = sum(_ALPHABET.index(char) << 5 * at for at, char in enumerate(reversed(job_id[2:-_RANDOM_CHARS])))
+    return abs(now_ms - seconds * 1_000) < NEW_MS
+
+
+@contextmanager
+def submission_token() -> Iterator[str]:
+    """Return the token of a submission, which may be repeated until the block ends. Thread-safe.
+
+    Masters store only the newest submission of each client (`sched.submissions`). So concurrent submissions count as
+    different clients, and later ones use their names again.
+    """
+    try:
+        pid, client, number = _idle_clients.pop()
+    except IndexError:
+        pid = 0
+    if pid != os.getpid():  # a forked process must not use the names of its parent
+        pid, client, number = os.getpid(), os.urandom(16).hex(), 0
+    try:
+        yield f"{client}#{number + 1}"
+    finally:
+        _idle_clients.append((pid, client, number + 1))
+
+
 def new_uid(rng: Random) -> str:
-    """Return a random UUID (version 4) for an executor, a boot, a cluster or a submission."""
+    """Return a random UUID (version 4) for an executor, a boot, a cluster or a request."""
     return str(UUID(int=rng.getrandbits(128), version=4))

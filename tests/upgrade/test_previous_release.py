@@ -16,10 +16,12 @@ from threading import Event
 import pytest
 
 import tiflow
-from tests.cluster.harness import REPOSITORY, Cluster, eventually
+from tests.cluster.harness import Cluster, eventually
 from tests.cluster.test_storage import ARCHIVE_AT_ONCE, LARGE, add_job
 from tests.golden.test_sched_log import Recorder
 from tests.upgrade.releases import lead, patch, previous
+from tiflow.meta import schema
+from tiflow.meta.tables import open_engine
 from tiflow.sched.commands import FORMAT
 
 OFTEN = "import tiflow.master.leader as leader; leader.MARK_EVERY_S = 0.5"
@@ -145,13 +147,16 @@ def test_history_and_checkpoints_of_the_previous_release_are_kept(new_cluster: C
 
     assert (client.get("archived").state, len(list(client.events("archived")))) == ("Canceled", 73)
     assert [client.checkpoints("active").get(key) for key in ("small", "large", "no")] == [b"active", LARGE, None]
+    assert client.retry("archived").state == "Created"
+    assert [client.checkpoints("archived").get(key) for key in ("small", "large")] == [b"archived", LARGE]
 
 
-def test_the_previous_release_knows_the_schema_of_the_database(old: Path):
-    ours, theirs = (
-        {file.name for file in tree.glob("tiflow/meta/migrations/versions/*.py")} for tree in (REPOSITORY, old)
-    )
-    assert ours == theirs, "masters migrate at once, which prevents a downgrade; make them wait for the finalization"
+def test_the_previous_release_accepts_the_schema_of_the_database(old: Path, tmp_path: Path):
+    """Masters migrate at once, which must not prevent a downgrade; see `schema.COMPATIBLE`."""
+    url = f"sqlite:///{tmp_path}/metadata.db"
+    schema.ensure(open_engine(url))
+    program = f"{patch(old)}\nfrom tiflow.meta import schema; schema.ensure(schema.open_engine({url!r}))"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def restart(cluster: Cluster, name: str, release: str) -> None:

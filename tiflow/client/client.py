@@ -210,11 +210,11 @@ class Client:
 
     def _submit(self, spec: JobSpec, from_job: str) -> "JobHandle":
         check(spec)
-        token = ids.new_uid(self._rng)  # generated once, so that a repeated request finds the same job
-        if from_job:
-            job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
-        else:
-            job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
+        with ids.submission_token() as token:
+            if from_job:
+                job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
+            else:
+                job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
         return JobHandle(self, job.id, job.uid)
 
     def run_python(

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import BrokenExecutor, CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from typing import Any, TypeVar
-from uuid import uuid4
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -32,6 +31,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
+from tiflow.ids import submission_token
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
@@ -168,13 +168,8 @@ class PoolJob:
         self._masters = masters
         self._template = template
         check_job(spec)
-        request = api.SubmitJob(
-            spec=spec,
-            token=uuid4().hex,
-            token_at_ms=SystemClock().now_ms(),
-            waiter=own_task(),
-        )
-        job = masters.call(request)
+        with submission_token() as token:
+            job = masters.call(api.SubmitJob(spec, token, SystemClock().now_ms(), own_task()))
         self.id, self._uid = job.id, job.uid
         self._fetcher = Fetcher(masters, executors, self.id, self._uid)
         self._output = ShownOutput(executors, self._uid) if show_output else None

@@ -114,6 +114,6 @@ class Schedules:
 
     def trigger(self, name: str) -> JobHandle:
         """Start a run now, even if another one has not ended or the schedule is paused. Raises NotFound."""
-        request = api.TriggerSchedule(name=name, token=ids.new_uid(self._rng), token_at_ms=self._clock.now_ms())
-        job = self._masters.call(request)
+        with ids.submission_token() as token:
+            job = self._masters.call(api.TriggerSchedule(name, token, self._clock.now_ms()))
         return self._handle(job.id, job.uid)

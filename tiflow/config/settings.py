@@ -92,7 +92,7 @@ class ResultsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
-    retention: str = "7d"  #: how long finished jobs stay in memory; after that, they are archived
+    retention: str = "5m"  #: how long finished jobs stay in memory; after that, they are archived
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
 

@@ -2,14 +2,16 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 import structlog
 
 from tiflow.clock import Clock
-from tiflow.errors import TiflowError, Unavailable
+from tiflow.config.settings import MetadataConfig
+from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.master.checkpoints import CheckpointService
 from tiflow.master.metadata import StateSource
 from tiflow.master.proposer import Proposer
@@ -22,17 +24,22 @@ from tiflow.meta.records import EventRow
 from tiflow.meta.tables import open_engine
 from tiflow.sched.commands import DeleteArchived, PruneJobs
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import MASTERS
-from tiflow.sched.prune import prunable
+from tiflow.sched.model import MASTERS, WHOLE_ARCHIVE_FORMAT, ArchivedJob, Saved
+from tiflow.sched.prune import is_whole, prunable
 from tiflow.sched.state import State
+from tiflow.sched.unarchive import unarchive_commands
 from tiflow.spec.model import Millis
 from tiflow.spec.views import EventPage, JobEvent
 
 PRUNE_INTERVAL_S = 1.0
-PRUNE_PAUSE_S = 0.02  #: between two commands, while more jobs are due
+PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due
 BEHIND_MAX = 1_000  #: changes that may wait for the disk of the leader
 MOVING = "the metadata is being moved (`tiflow metadata move`); try again"
 READ_THREADS_MAX = 2  #: threads for reads; a database that hangs can block only these
+DEFAULT_RETENTION_MS, OLD_RETENTION_MS = MetadataConfig().retention_ms, 7 * 86_400_000
+PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
+#: The last jobs with so many result rows or bytes of specs stay loaded for a time, because one reader asks often.
+CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -72,11 +79,15 @@ class Archive(ABC):
 
     checkpoints: CheckpointService | ReplicatedCheckpoints
 
-    def __init__(self, machine: Machine, proposer: Proposer, clock: Clock, retention_ms: Millis) -> None:
+    def __init__(self, machine: Machine, proposer: Proposer, clock: Clock, term: int, retention_ms: Millis) -> None:
         self._machine = machine
         self._proposer = proposer
         self._clock = clock
         self._retention_ms = retention_ms
+        self._term = term
+        self._lock = asyncio.Lock()  #: held from reading the archive until the command that follows is applied
+        self._pinned: dict[int, float] = {}  #: by job uid: until when it is not pruned
+        self._cached: dict[str, tuple[State, float]] = {}  #: by job id, with the time until which it is kept
         self.changes = Gate()  #: for adding and deleting jobs
         self.requests = Gate()  #: for `checkpoints`
 
@@ -93,7 +104,10 @@ class Archive(ABC):
         """Run a query in a thread. Raises Unavailable."""
 
     @abstractmethod
-    async def _delete(self, job_id: str, uid_max: int) -> int: ...
+    async def _delete_before_format_4(self, job_id: str, uids: list[int]) -> None: ...
+
+    async def _checkpoints_to_unarchive(self, uid: int) -> list[Saved]:
+        return []
 
     @abstractmethod
     async def _prunable(self) -> PruneJobs | None: ...
@@ -103,25 +117,79 @@ class Archive(ABC):
         """Whether there may be jobs that are not in the state."""
         return bool(self._machine.state.pruned_total or self._machine.state.restored_from)
 
-    async def delete(self, job_id: str, uid_max: int) -> int:
-        """Delete the archived jobs with this id, up to a uid. Return their number. Raises Unavailable."""
-        if not self.has_jobs:
-            return 0
-        with self.changes.passed():
-            return await self._delete(job_id, uid_max)
+    async def delete(self, job_id: str, uid_max: int) -> list[int]:
+        """Delete the archived jobs with this id, up to a uid. Return their uids. Raises Unavailable."""
+        return await self._change(lambda: self._delete(job_id, uid_max)) if self.has_jobs else []
+
+    async def _delete(self, job_id: str, uid_max: int) -> list[int]:
+        found, state = list(await self.with_id(job_id)), self._machine.state
+        if not found and job_id in state.archived_jobs.uids:  # the archive has lost it; free its id
+            found = [ArchivedJob(job_id, state.archived_jobs.uids[job_id], "")]
+        jobs = tuple(job for job in found if job.uid <= uid_max)
+        if jobs and state.format < WHOLE_ARCHIVE_FORMAT:
+            await self._delete_before_format_4(job_id, [job.uid for job in jobs])
+        elif jobs:
+            await self._proposer.propose(DeleteArchived((), jobs), self._term)
+        return [job.uid for job in jobs]
+
+    async def unarchive(self, job_id: str, uid: int = 0) -> None:
+        """Return a job to the state if it is archived; see `job`. Raises TiflowError."""
+        if self.has_jobs:
+            await self._change(lambda: self._unarchive(job_id, uid))
+
+    async def _unarchive(self, job_id: str, uid: int) -> None:
+        if (archived := await self.job(job_id, uid)) is None:
+            return
+        if self._machine.state.format < WHOLE_ARCHIVE_FORMAT:
+            raise FailedPrecondition(f"job {job_id} is archived; run `tiflow cluster finalize-upgrade` first")
+        if not is_whole(archived):
+            raise FailedPrecondition(
+                f"job {job_id}: an older release has archived only a part of it; submit it again"
+            )
+        uid = archived.jobs[job_id].uid
+        checkpoints = await self._checkpoints_to_unarchive(uid)
+        for command in await asyncio.to_thread(unarchive_commands, archived, checkpoints):
+            await self._proposer.propose(command, self._term)
+        self._pinned[uid] = asyncio.get_running_loop().time() + PINNED_S
+
+    async def _change(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run changes in turn, each to its end: the command of a canceled one could follow the next one's read."""
+        await self._lock.acquire()
+
+        async def run() -> T:
+            try:
+                with self.changes.passed():
+                    return await work()
+            finally:
+                self._lock.release()
+
+        self._changing = asyncio.create_task(run())
+        self._changing.add_done_callback(lambda task: task.cancelled() or task.exception())  # the caller may be gone
+        return await asyncio.shield(self._changing)
+
+    async def with_id(self, job_id: str) -> dict[ArchivedJob, str]:
+        """Return the archived jobs with this id, and their tokens. Raises Unavailable."""
+        found = await self.read(lambda history: history.ended(job_id))
+        return {job: token for job, token in found.items() if self._is_archived(job.uid)}
 
     async def job(self, job_id: str, uid: int = 0) -> State | None:
         """Return a state that contains only this archived job; None if the archive does not have it. With `uid` 0 it
-        is the newest job with this id. Raises Unavailable."""
+        is the newest job with this id; otherwise the id may be "". Raises Unavailable."""
         if not self.has_jobs:
             return None
-        found = await self.read(lambda history: history.archived(job_id, uid))
+        found = await self.read(lambda history: history.archived(job_id, uid, self._cached.get(job_id, (None,))[0]))
         if found is None:
             return None
-        job = found.jobs[job_id]
-        state = self._machine.state
-        gone = job.uid in state.deleted or job.uid in state.job_ids  # the job was deleted, or the masters have it
-        return None if gone else found
+        if len(found.results) >= CACHED_ROWS_MIN or found.spec_bytes >= CACHED_BYTES_MIN:
+            self._cached.pop(job_id, None)  # moves it to the end
+            self._cached[job_id] = found, asyncio.get_running_loop().time() + CACHED_S
+            if len(self._cached) > CACHED_JOBS_MAX:
+                del self._cached[next(iter(self._cached))]
+        return found if self._is_archived(*found.job_ids) else None
+
+    def _is_archived(self, uid: int) -> bool:
+        """Whether rows that were read for this job count: it was not deleted, and is not in the state."""
+        return uid not in self._machine.state.deleted and uid not in self._machine.state.job_ids
 
     async def deleted(self, uids: list[int]) -> list[int]:
         """Return those of the jobs that are neither in the state nor archived. Raises Unavailable."""
@@ -131,6 +199,7 @@ class Archive(ABC):
         if not left or not self.has_jobs:
             return gone
         archived = await self.read(lambda history: history.archived_revisions(left))
+        gone = [uid for uid in gone if uid not in state.job_ids]  # one may have been unarchived in the meantime
         return [uid for uid in gone if uid not in archived or uid in state.deleted]
 
     async def events(self, uid: int, after: tuple[int, int], limit: int) -> EventPage:
@@ -168,12 +237,22 @@ class Archive(ABC):
         while True:
             await asyncio.sleep(PRUNE_PAUSE_S if pruned else PRUNE_INTERVAL_S)
             pruned = 0
+            now_s = asyncio.get_running_loop().time()
+            self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}
+            self._cached = {id: entry for id, entry in self._cached.items() if entry[1] > now_s}
             try:
-                with self.changes.passed():
-                    if (command := await self._prunable()) is not None:
-                        pruned = await self._proposer.propose_internal(command)
+                async with self._lock:
+                    with self.changes.passed():
+                        if (command := await self._prunable()) is not None:
+                            pruned = await self._proposer.propose_internal(command)
             except TiflowError as error:
                 log.info("pruning_delayed", throttle="pruning", reason=str(error))
+
+    def _due(self, persisted: int, without: Collection[int] = ()) -> PruneJobs | None:
+        state, retention_ms = self._machine.state, self._retention_ms
+        if state.format < WHOLE_ARCHIVE_FORMAT and retention_ms == DEFAULT_RETENTION_MS:
+            retention_ms = OLD_RETENTION_MS  # until the upgrade is finalized, archived jobs cannot be retried
+        return prunable(state, persisted, self._clock.now_ms(), retention_ms, {*without, *self._pinned})
 
 
 class MastersArchive(Archive):
@@ -187,9 +266,10 @@ class MastersArchive(Archive):
         proposer: Proposer,
         clock: Clock,
         *,
+        term: int,
         retention_ms: Millis,
     ) -> None:
-        super().__init__(machine, proposer, clock, retention_ms)
+        super().__init__(machine, proposer, clock, term, retention_ms)
         self._copy = copy
         self.checkpoints = checkpoints
 
@@ -214,16 +294,17 @@ class MastersArchive(Archive):
     async def _events(self, uid: int, after: tuple[int, int], limit: int) -> list[EventRow]:
         return await super()._events(uid, after, limit) if self.has_jobs else []
 
-    async def _delete(self, job_id: str, uid_max: int) -> int:
-        if uids := await self.read(lambda history: history.ended_uids(job_id, uid_max)):
-            await self._proposer.propose(DeleteArchived(tuple(uids)))
-        return len(uids)
+    async def _delete_before_format_4(self, job_id: str, uids: list[int]) -> None:
+        await self._proposer.propose(DeleteArchived(tuple(uids)))
+
+    async def _checkpoints_to_unarchive(self, uid: int) -> list[Saved]:
+        return await self.read(lambda history: history.checkpoints(uid))
 
     async def _prunable(self) -> PruneJobs | None:
         state = self._machine.state
         if self._copy.error or self._copy.behind > BEHIND_MAX:
             return None
-        return prunable(state, state.revision, self._clock.now_ms(), self._retention_ms)
+        return self._due(state.revision)
 
 
 class DatabaseArchive(Archive):
@@ -243,7 +324,7 @@ class DatabaseArchive(Archive):
         retention_ms: Millis,
     ) -> None:
         """Prepare the access without connecting. Raises InvalidArgument if `url` is invalid."""
-        super().__init__(machine, proposer, clock, retention_ms)
+        super().__init__(machine, proposer, clock, term, retention_ms)
         self._engine = open_engine(url)
         self.checkpoints = CheckpointService(self._engine, cluster_id, machine, clock, term)
         self.projector = Projector(url, cluster_id, StateSource(machine, cluster_id), guard=self.checkpoints)
@@ -280,15 +361,15 @@ class DatabaseArchive(Archive):
             raise Unavailable(f"the metadata database does not answer: {self.projector.last_error}")
         return await self._reading.run(lambda: work(self._history))
 
-    async def _delete(self, job_id: str, uid_max: int) -> int:
-        return await self.read(lambda history: history.delete(job_id, uid_max))
+    async def _delete_before_format_4(self, job_id: str, uids: list[int]) -> None:
+        await self.read(lambda history: history.delete(job_id, max(uids)))
 
     async def _prunable(self) -> PruneJobs | None:
         """Events and notes of deletions leave the state as soon as the database has them."""
-        projector, now_ms = self.projector, self._clock.now_ms()
+        projector = self.projector
         if not projector.available:
             return None
-        command = prunable(self._machine.state, projector.revision, now_ms, self._retention_ms, projector.refused)
+        command = self._due(projector.revision, projector.refused)
         return None if command is None else await self._verified(command)
 
     async def _verified(self, command: PruneJobs) -> PruneJobs:
@@ -296,7 +377,12 @@ class DatabaseArchive(Archive):
         if not command.jobs:
             return command
         uids = [uid for uid, _ in command.jobs]
-        archived = await self.read(lambda history: history.archived_revisions(uids))
+        whole = self._machine.state.format >= WHOLE_ARCHIVE_FORMAT
+        revisions = partial(History.archived_revisions, uids=uids, whole=whole)
+        archived = await self.read(revisions)
+        if missing := [uid for uid in uids if whole and uid not in archived]:  # written before the upgrade
+            await self.projector.rewrite(missing)
+            archived = await self.read(revisions)
         ids = self._machine.state.job_ids
         self.projector.rewrite_later(
             [(uid, ids[uid]) for uid, at in command.jobs if archived.get(uid) != at and uid in ids]

@@ -165,7 +165,7 @@ class CheckpointService:
         await self._with_timeout(lambda status: self._inherit(job, status), wait_s)
 
     async def _inherit(self, job: Job, status: "_WaitStatus") -> None:
-        if job.from_uid:
+        if job.from_uid and not job.has_inherited:
             await self._retry_while_unavailable(lambda floor: self._store.copy(job.from_uid, job.uid, floor), status)
 
     async def run(self) -> None:

@@ -19,8 +19,8 @@ class Clients:
         self._leases: dict[int, tuple[float, float]] = {}  #: by job uid: when the lease expires, and its TTL
 
     def begin_term(self, state: State) -> None:
-        for job in state.jobs.values():
-            self.begin(job)
+        for uid in state.with_client:
+            self.begin(state.jobs[state.job_ids[uid]])
 
     def begin(self, job: Job) -> None:
         """Grant a lease if the job needs a client."""

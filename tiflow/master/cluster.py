@@ -20,6 +20,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.schedules import find_schedule, schedule_info
 from tiflow.master.service import Service
+from tiflow.master.slices import in_slices
 from tiflow.master.storage.service import StorageService
 from tiflow.master.upgrade import Upgrade, UpgradeTimer
 from tiflow.master.views import executor_info, executor_state
@@ -132,7 +133,7 @@ class ClusterService:
     async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""
         state = await self._jobs.read()
-        return [schedule_info(state, schedule) for _, schedule in sorted(state.schedules.items())]
+        return [schedule_info(state, one) async for _, one in in_slices(sorted(state.schedules.items()))]
 
     async def pause_schedule(self, request: api.PauseSchedule, caller: Caller) -> ScheduleInfo:
         return await self._set_paused(request.name, paused=True)
@@ -163,7 +164,7 @@ class ClusterService:
         command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
         job = await self._proposer.propose(command)
         leader.wake()
-        return self._jobs.submitted_info(job)
+        return await self._jobs.submitted_info(job)
 
     # ---- projects
 
@@ -278,7 +279,7 @@ class ClusterService:
     async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
         state = await self._jobs.read()
         sessions = self._jobs.leader.sessions
-        jobs, pruned = state.summary.job_counts(), state.pruned_total
+        jobs, pruned = state.job_counts(), state.pruned_total
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
         hold = self._jobs.leader.hold.info(state, sessions, asyncio.get_running_loop().time())
         revision, masters = state.revision, await self._ask_masters()

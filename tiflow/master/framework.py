@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import nullcontext
 
 import grpc
 from msgspec.structs import replace
@@ -19,7 +20,6 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.sched.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.model import Job
-from tiflow.sched.state import State
 from tiflow.sched.views import job_state
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
 from tiflow.spec.update import changed_keys, check_same_type, master_of
@@ -38,10 +38,16 @@ class FrameworkService:
         self._jobs = jobs
         self._proposer = proposer
         self._channels = channels
+        self._continuing = asyncio.Lock()  #: so that two requests cannot continue the same work
 
     # ---- users
 
     async def restart_job(self, request: api.RestartJob, caller: Caller) -> JobInfo:
+        job = self._jobs.state.jobs.get(request.id)
+        async with self._continuing if job is None or job.ended_at_ms else nullcontext():
+            return await self._restart(request, caller)
+
+    async def _restart(self, request: api.RestartJob, caller: Caller) -> JobInfo:
         leader, member = self._jobs.leader, request.member
         state, job = await self._jobs.find(self._jobs.state, request.id)
         if not job.spec.framework:
@@ -49,12 +55,10 @@ class FrameworkService:
                 f"job {job.id} has no job master to restart; `tiflow job retry {job.id}` runs its failed tasks again"
             )
         if request.token in (job.token, job.retry_token):  # a repeated request
-            return self._jobs.submitted_info(job)
+            return await self._jobs.submitted_info(job)
         if job.ended_at_ms:
-            _check_not_continued(self._jobs.state, job)
-        if state is not self._jobs.state and not (job.done or member):  # archived: a new job with its id continues
-            command = SubmitJob(job.spec, request.token, self._proposer.now_ms(), caller.name, from_uid=job.uid)
-            return await self._submit(command, caller)
+            await self._check_not_continued(job)
+            state, job = await self._jobs.find(self._jobs.state, job.id, job.uid)
         if member and (job.uid, member) not in state.groups:
             names = ", ".join(list(state.group_names[job.uid])[:20])
             raise NotFound(f"member {member[:128]} of job {job.id} not found; its members are {names}")
@@ -72,6 +76,10 @@ class FrameworkService:
         current = await self._jobs.read()
         if spec.id in current.jobs:  # a repeated request, or the id is taken
             return await self._submit(replace(command, from_uid=current.jobs[spec.id].from_uid), caller)
+        if spec.id in current.archived_jobs.uids:  # the same, after the job has ended
+            return await self._submit(replace(command, from_uid=current.archived_jobs.uids[spec.id]), caller)
+        if (earlier := await self._jobs.check_id(command)) is not None:
+            return earlier
         state, old = await self._jobs.find(current, request.from_id)
         check_same_type(old.spec, spec)
         if not old.ended_at_ms:
@@ -79,8 +87,27 @@ class FrameworkService:
                 f"job {old.id} is {job_state(state, old)}, so both jobs would do the same work; cancel it and wait "
                 f"for its end, or change it with `tiflow job update {old.id} FILE`"
             )
-        _check_not_continued(current, old)
-        return await self._submit(replace(command, from_uid=old.uid), caller)
+        async with self._continuing:
+            await self._check_not_continued(old)
+            return await self._submit(replace(command, from_uid=old.uid), caller)
+
+    async def _check_not_continued(self, ended: Job) -> None:
+        """Raise FailedPrecondition if an active job has checkpoints of the same origin as this one."""
+        state, origin = self._jobs.state, await self._origin(ended)
+        for job in [state.jobs[state.job_ids[uid]] for uid in state.framework]:
+            if job.uid != ended.uid and await self._origin(job) == origin:
+                raise FailedPrecondition(f"job {job.id} already continues the work of {ended.id}; cancel it first")
+
+    async def _origin(self, job: Job) -> int:
+        """Return the uid of the first job in the line of those that continued each other, as far as it is known."""
+        while uid := job.from_uid:
+            state = self._jobs.state
+            if uid not in state.job_ids:
+                state = await self._jobs.archived("", uid) or state
+            if (earlier := state.job_of(uid)) is None:
+                return uid
+            job = earlier
+        return job.uid
 
     async def _submit(self, command: SubmitJob, caller: Caller) -> JobInfo:
         """Submit a job, and wait until it has its own copy of the checkpoints: then the old job may be deleted."""
@@ -94,7 +121,7 @@ class FrameworkService:
                     await archive.checkpoints.inherit(job, caller.timeout_s)
         except Unavailable as error:
             raise OutcomeUnknown(f"job {job.id} was submitted, and waits for its checkpoints: {error}") from None
-        return self._jobs.submitted_info(job)
+        return await self._jobs.submitted_info(job)
 
     async def update_job(self, request: api.UpdateJob, caller: Caller) -> JobChange:
         leader, spec = self._jobs.leader, self._jobs.with_retry_policy(request.spec)
@@ -102,10 +129,6 @@ class FrameworkService:
         state, job = await self._jobs.find(await self._jobs.read(), spec.id)
         status = job_state(state, job)
         changed = await offload(lambda: changed_keys(job.spec, spec))
-        if state is not self._jobs.state:
-            raise FailedPrecondition(
-                f"job {job.id} is archived; `tiflow job submit FILE --from {job.id}` continues it"
-            )
         if not changed:
             return JobChange(job.id, status)
         # with another path, other code decides which configs are valid
@@ -113,10 +136,9 @@ class FrameworkService:
             "path" in changed or not await self._is_accepted(job, master_of(spec).config)
         )
         workers = set(state.group_names.get(job.uid, ()))
-        await self._proposer.propose(UpdateJob(job.uid, spec.groups[0], changed[:CHANGED_KEYS_MAX], caller.name))
-        for name in workers.difference(state.group_names.get(job.uid, ())):
+        await self._jobs.change(UpdateJob(job.uid, spec.groups[0], changed[:CHANGED_KEYS_MAX], caller.name), job.id)
+        for name in workers.difference(self._jobs.state.group_names.get(job.uid, ())):
             leader.members.forget(job.uid, name)
-        leader.wake()
         return JobChange(job.id, status, changed, unchecked)
 
     async def _is_accepted(self, job: Job, config: bytes) -> bool:
@@ -189,30 +211,14 @@ class FrameworkService:
         if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
             _, job = await self._jobs.find(await self._jobs.read(), holder.job_id, holder.uid)
             uid = job.uid
+            if holder.attempt and uid not in state.job_ids and self._jobs.archive is not None:
+                await self._jobs.archive.unarchive(job.id, uid)
         else:
             _ = self._jobs.leader  # no barrier is needed, since the fence rejects stale requests
             uid = holder.uid
         if self._jobs.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
         return self._jobs.archive, Holder(uid, holder.name, holder.attempt)
-
-
-def _check_not_continued(state: State, ended: Job) -> None:
-    """Raise FailedPrecondition if an active job has checkpoints of the same origin as this one."""
-
-    def line(job: Job | None) -> set[int]:
-        uids = set()
-        while job is not None:
-            uids |= {job.uid, job.from_uid or job.uid}
-            job = state.job_of(job.from_uid)
-        return uids
-
-    own = line(ended)
-    for uid in state.framework:
-        if own & line(state.job_of(uid)):
-            raise FailedPrecondition(
-                f"job {state.job_ids[uid]} already continues the work of {ended.id}; cancel it first"
-            )
 
 
 def _numbered(

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import signal
 import socket
 from collections.abc import AsyncIterator
@@ -18,6 +17,7 @@ from tiflow import log as logging_setup
 from tiflow.clock import SystemClock
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.master import interpreter
 from tiflow.master.archive import Archive
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
@@ -71,6 +71,7 @@ def run(config: MasterConfig, *, restore: bool = False) -> int:
     try:
         with logging_setup.in_background(**asdict(config.log)):
             logging_setup.capture_grpc()
+            interpreter.prepare()
             return eventloop.run(_Master(config, restore=restore).run())
     except Fatal as error:
         raise FailedPrecondition(f"data-dir = {config.data_dir}: {error}") from error
@@ -142,10 +143,8 @@ class _Master:
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
             background += map(asyncio.create_task, (self.copy.run(), self.values.run()))
             background.append(asyncio.create_task(self.raft.watch_address()))
+            background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
-            # objects made at startup live until the process ends: exclude them from garbage collection
-            gc.collect()
-            gc.freeze()
             log.info(
                 "master_started",
                 name=self.config.name,

@@ -133,9 +133,8 @@ class MemberTracker:
 
     # ---- updates
 
-    def status(self, job: Job) -> list[MemberInfo]:
-        """Return the status of all members of a job, for display."""
-        state = self._machine.state
+    def status(self, state: State, job: Job) -> list[MemberInfo]:
+        """Return the status of all members of a job, for display. The job may be archived."""
         found = []
         for member in members(state, job):
             reported = self._reported.get((job.uid, member.group, member.index), _Reported())

@@ -8,11 +8,12 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tiflow.config.settings import MasterConfig
+from tiflow.master.views import pack_info
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion
 from tiflow.sched.draft import ArchiveChange
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group, Job, JobEvents, job_state, progress
+from tiflow.sched.model import WHOLE_ARCHIVE_FORMAT, Group, Job, JobEvents, job_state, progress
 from tiflow.sched.prune import archive_of, group_size, spec_size
 from tiflow.sched.snapshot import encode_state
 from tiflow.sched.state import State
@@ -66,6 +67,7 @@ class StateSource:
             deleted=tuple(deleted),
             persisted=state.persisted,
             pruned=state.pruned_total,
+            is_cut=to < state.revision,
         )
 
     def job_revisions(self) -> Iterator[tuple[int, int]]:
@@ -81,7 +83,7 @@ class StateSource:
         for version in versions:
             archive = version.archive
             yield JobVersion(
-                job=_row(version.job, version.groups, self._cluster_id),
+                job=_row(version.job, version.groups, self._cluster_id, archive),
                 events=_events(version.events),
                 archive=pack_archive(archive) if archive is not None else None,
             )
@@ -106,7 +108,7 @@ def _size(version: _Version) -> int:
     size = spec_size(version.job.spec)
     if (archive := version.archive) is not None:
         size += size + sum(group_size(group.spec) for group in archive.groups.values() if group.spec)
-        size += sum(len(row.results) + len(row.error) for row in archive.results.values())
+        size += archive.results.size()
     return size
 
 
@@ -120,7 +122,7 @@ def record_of(change: ArchiveChange) -> JobRecord:
     if change.job is None:
         return record
     (job,) = change.job.jobs.values()
-    row = replace(_row(job, tuple(change.job.groups.values()), ""), spec=b"")
+    row = replace(_row(job, tuple(change.job.groups.values()), "", change.job), spec=b"")
     return replace(record, job=row, body=pack_archive(change.job))
 
 
@@ -129,7 +131,7 @@ def pack_archive(state: State) -> bytes:
     return zlib.compress(b"".join(encode_state(state)), level=1)
 
 
-def _row(job: Job, groups: tuple[Group, ...], cluster_id: str) -> JobRow:
+def _row(job: Job, groups: tuple[Group, ...], cluster_id: str, archive: State | None) -> JobRow:
     sums = progress(groups)
     return JobRow(
         uid=job.uid,
@@ -148,6 +150,7 @@ def _row(job: Job, groups: tuple[Group, ...], cluster_id: str) -> JobRow:
         started_at_ms=job.started_at_ms,
         ended_at_ms=job.ended_at_ms,
         mod_revision=job.mod_revision,
+        info=pack_info(job, groups) if archive is not None and archive.format >= WHOLE_ARCHIVE_FORMAT else None,
     )
 
 

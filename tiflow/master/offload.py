@@ -1,7 +1,6 @@
 """A thread for computations whose duration a caller controls, so that the event loop continues in the meantime."""
 
 import asyncio
-import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -11,7 +10,6 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 INLINE_BYTES_MAX = 16 << 10  #: input that is processed in the event loop, in a few milliseconds at worst
-SWITCH_INTERVAL_S = 0.000_2
 
 #: name of the caller of the current request. Callers take turns, so that a flood mostly delays its own sender
 current_caller: ContextVar[str] = ContextVar("current_caller", default="")
@@ -24,14 +22,4 @@ async def offload(work: Callable[[], T]) -> T:
     """Run `work` in the thread. It must not change shared data. Its calls of C code hold the GIL, so each must
     be short."""
     async with _turns.setdefault(current_caller.get(), asyncio.Lock()):
-        return await asyncio.get_running_loop().run_in_executor(_thread, _run, work)
-
-
-def _run(work: Callable[[], T]) -> T:
-    # the event loop waits this long for the GIL after each of its system calls; the default is 5 ms
-    before_s = sys.getswitchinterval()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    try:
-        return work()
-    finally:
-        sys.setswitchinterval(before_s)
+        return await asyncio.get_running_loop().run_in_executor(_thread, work)

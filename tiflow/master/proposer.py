@@ -19,7 +19,8 @@ from tiflow.spec.model import GroupSpec, JobSpec, Millis
 
 #: maximum number of entries that are proposed but not applied yet
 ENTRIES_IN_FLIGHT_MAX = 4
-COMMANDS_PER_ENTRY_MAX = 1_000
+FULL_ENTRIES_IN_FLIGHT_MAX = 64  #: the same if more commands wait than fit into one, so that slow disks keep up
+COMMANDS_PER_ENTRY_MAX = 40  #: an entry is applied without a pause, and a command takes about 0.1 ms
 QUEUE_MAX = 20_000  #: maximum number of queued commands; clients are refused above it
 QUEUE_BYTES_MAX = 256 << 20  #: maximum size of the queue; clients are refused above it
 RETRY_PAUSE_S = 0.05  #: pause after Raft has refused an entry because it is overloaded, in seconds
@@ -123,7 +124,9 @@ class Proposer:
         return await future
 
     def _start_entry(self) -> None:
-        if self._backpressure or self._starting or not self._queue or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
+        is_full = len(self._queue) >= COMMANDS_PER_ENTRY_MAX and self._queue_bytes < ENTRY_BYTES_MAX
+        most = FULL_ENTRIES_IN_FLIGHT_MAX if is_full else ENTRIES_IN_FLIGHT_MAX
+        if self._backpressure or self._starting or not self._queue or self._in_flight >= most:
             return
         self._in_flight += 1
         self._starting = True

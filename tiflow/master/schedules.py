@@ -4,8 +4,8 @@ from collections.abc import Collection, Iterable
 
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.sched.commands import FireSchedule, RewindSchedule
-from tiflow.sched.model import Schedule, job_state
-from tiflow.sched.schedules import first_unhandled
+from tiflow.sched.model import ArchivedJob, Schedule
+from tiflow.sched.schedules import first_unhandled, runs_of
 from tiflow.sched.state import State
 from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id
 from tiflow.spec.model import Millis
@@ -45,7 +45,6 @@ def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()
 
 def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] = ()) -> ScheduleInfo:
     """Return the view of a schedule, with its newest runs first. `times_ms` are its next run times."""
-    jobs = [job for uid in reversed(schedule.runs) if (job := state.job_of(uid)) is not None]
     return ScheduleInfo(
         name=schedule.name,
         cron=schedule.cron,
@@ -59,8 +58,13 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         note=schedule.note,
         created_at_ms=schedule.created_at_ms,
         runs=tuple(
-            RunInfo(job.id, job_state(job, state.groups_of(job)), job.submitted_at_ms, job.ended_at_ms or None)
-            for job in jobs
+            RunInfo(
+                run.id,
+                run.state if isinstance(run, ArchivedJob) else state.summary.states[run.uid],
+                run.submitted_at_ms,
+                run.ended_at_ms or None,
+            )
+            for run in reversed(runs_of(state, schedule))
         ),
         times_ms=tuple(times_ms),
     )

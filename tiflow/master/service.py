@@ -6,17 +6,20 @@ so that an answer is never older than its request.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
 
 from msgspec.structs import astuple, replace
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from tiflow.errors import NotFound, Unavailable
+from tiflow.ids import is_new_id
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
-from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
+from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
-from tiflow.master.views import check_task, first_error, item_texts, job_info, task_ranges
+from tiflow.master.task_list import list_tasks
+from tiflow.master.views import check_task, first_error, job_info
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
@@ -32,15 +35,15 @@ from tiflow.sched.commands import (
     ResumeJob,
     RetryTasks,
     SubmitJob,
+    UpdateJob,
 )
 from tiflow.sched.dependencies import why_not
-from tiflow.sched.jobs import new_groups, runs_again
+from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group, Job, Pruned, Story, TaskState, group_spec, job_state
-from tiflow.sched.story import last_steps, steps_of, steps_of_task
-from tiflow.sched.views import newest_rows
+from tiflow.sched.model import Group, Job, Story, job_state
+from tiflow.sched.story import steps_of, steps_of_task
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
-from tiflow.spec.rules import Length
+from tiflow.spec.rules import Length, is_generated_id
 from tiflow.spec.views import (
     EventPage,
     Explanation,
@@ -53,7 +56,7 @@ from tiflow.spec.views import (
     TaskStep,
 )
 
-TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
+ID_CHECK_S = 1.0  #: time for which a submission waits for the archive
 
 
 class Service(StateReader):
@@ -73,8 +76,26 @@ class Service(StateReader):
             spec = leader.waits.inherit_priority(self.state, request.waiter, spec)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
         command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
+        if (earlier := await self.check_id(command)) is not None:
+            return earlier
         # finish even if the caller disconnects: the lease of the job's client must begin
         return await asyncio.shield(self._submit(self.leader, command))
+
+    async def check_id(self, command: SubmitJob) -> JobInfo | None:
+        """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
+        Raises AlreadyExists. If the archive does not answer, the id counts as free."""
+        job_id, archive, known = command.spec.id, self.archive, self.state.archived_jobs
+        is_unknown = not is_new_id(job_id, self._proposer.wall_ms()) if is_generated_id(job_id) else known.lacks_ids
+        if is_unknown and archive is not None and archive.has_jobs:
+            with suppress(Unavailable, TimeoutError):
+                async with asyncio.timeout(ID_CHECK_S):
+                    found = await archive.with_id(job_id)
+                for job, token in found.items():
+                    if token == command.token:
+                        return JobInfo(job.id, job.uid, job.state)
+                if found and job_id not in (await self.read()).jobs:
+                    raise id_is_taken(job_id)
+        return None
 
     def with_retry_policy(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the masters' retry policy for tasks that do not set one."""
@@ -92,12 +113,14 @@ class Service(StateReader):
         spec = command.spec
         if self.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
-        return self.submitted_info(job)
+        return await self.submitted_info(job)
 
-    def submitted_info(self, job: Job | Pruned) -> JobInfo:
-        if isinstance(job, Pruned):  # a repeated submission of a job that has ended and has since been pruned
-            return JobInfo(job.id, job.uid, job.state)
-        return job_info(self.state, job)
+    async def submitted_info(self, job: Submitted) -> JobInfo:
+        """Return the answer to a submission. After a repeated one, the job may be archived or deleted."""
+        try:
+            return job_info(*await self.find(self.state, job.id, job.uid))
+        except (NotFound, Unavailable):
+            return JobInfo(job.id, job.uid)
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
         state, job = await self.find(await self.read(), request.id)
@@ -107,8 +130,8 @@ class Service(StateReader):
         if not (job.spec.framework and error):  # the error of the job master is sufficient
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
+        members = self.leader.members.status(state, job) if job.spec.framework else ()
         waiting += [one.summary for one in await self._explain(job)]
-        members = self.leader.members.status(job) if job.spec.framework and state is self.state else ()
         self._record_wait(request.waiter, job.uid)
         return replace(
             info,
@@ -146,7 +169,7 @@ class Service(StateReader):
             check_task(state, job, request.group, request.index)
         story = state.stories.get(job.uid) or Story(job.uid)
         steps = steps_of(story) if request.index is None else steps_of_task(story, request.group, request.index)
-        return JobStory(tuple(TaskStep(*astuple(step)) for step in steps), story.omitted)
+        return JobStory(tuple([TaskStep(*astuple(step)) async for step in in_slices(steps)]), story.omitted)
 
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
         self._record_wait(request.waiter, request.uid)
@@ -170,29 +193,30 @@ class Service(StateReader):
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
         """Apply the command, and return the job."""
-        leader = self.leader
-        try:
-            await self._proposer.propose(command)
-        except NotFound:
-            if await self.archived(command.job_id) is None:
-                raise job_not_found(command.job_id) from None
-            raise FailedPrecondition(
-                f"job {command.job_id} is archived and cannot be retried; submit it again"
-            ) from None
-        leader.wake()
+        await self.change(command, command.job_id)
         return job_info(*await self.find(self.state, command.job_id))
 
+    async def change(self, command: RetryTasks | RerunLost | UpdateJob, job_id: str) -> None:
+        """Apply a command that can change an ended job, which may be archived."""
+        leader, archive = self.leader, self.archive
+        try:
+            await self._proposer.propose(command)
+        except NotFound:
+            if archive is None or not job_id:
+                raise
+            await archive.unarchive(job_id, command.uid)
+            await self._proposer.propose(command)
+        leader.wake()
+
     async def _order(self, command: CancelJob | PauseJob | ResumeJob) -> JobInfo:
-        """Apply a command to a job. An archived job has ended, so it is returned unchanged. If a job with this id is
-        submitted in the meantime, it is not returned: the command was not applied to it."""
+        """Apply a command to a job. An archived job has ended, so it is returned unchanged."""
         leader = self.leader
         try:
             await self._proposer.propose(command)
         except NotFound:
-            archived = await self.archived(command.job_id)
-            if archived is None:
-                raise job_not_found(command.job_id) from None
-            return job_info(archived, archived.jobs[command.job_id])
+            if (archived := await self.archived(command.job_id)) is not None:
+                return job_info(archived, archived.jobs[command.job_id])
+            await self._proposer.propose(command)  # it may have been unarchived in the meantime
         leader.wake()  # send the change to the executors
         return job_info(*await self.find(self.state, command.job_id))
 
@@ -210,66 +234,29 @@ class Service(StateReader):
         if in_state and job is not None and job.uid not in state.job_ids:
             leader.job_deleted(job.uid)
         try:
-            archived_count = await self.archive.delete(request.id, uid_max) if self.archive is not None else 0
+            archived = await self.archive.delete(request.id, uid_max) if self.archive is not None else []
         except Unavailable:
             if not in_state:
                 raise
-            archived_count = 0
-        if not (in_state or archived_count):
-            raise job_not_found(request.id)
+            archived = []
+        for uid in archived:
+            leader.job_deleted(uid)
+        if not (in_state or archived):
+            if (job := self.state.jobs.get(request.id)) is None or job.uid > uid_max:
+                raise job_not_found(request.id)
+            await self.delete_job(request, caller)  # it was unarchived in the meantime
 
     async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
-        leader = self.leader
         others_from = -1 if request.others_from is None else request.others_from
         command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
         if not runs_again(self.state, command):
-            await self._proposer.propose(command)
-            leader.wake()
+            await self.change(command, request.id)
         return job_info(*await self.find(self.state, request.id, request.uid))
 
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self.find(await self.read(), request.id)
         self._record_wait(request.waiter, job.uid)
-        groups = state.groups_of(job)
-        reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
-        group = request.group or (groups[0].name if len(groups) == 1 else "")
-        if request.start and not group:
-            names = ", ".join(one.name for one in groups[:20])
-            raise InvalidArgument(f"start = {request.start}: needs a group; job {job.id} has {names}")
-        found = task_ranges(state, job, group, request.start, min(request.limit or 100, LIST_MAX))
-        specs = {row.name: group_spec(job, row) for row in groups}
-        ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
-        rows = newest_rows(state, job, ended)
-        steps = last_steps(state.stories.get(job.uid) or Story(job.uid), ended)
-
-        def texts() -> list[list[str]]:
-            return [item_texts(specs[ranges.group], ranges.start, ranges.stop) for ranges in found]
-
-        has_items = any(spec.items for spec in specs.values())
-        tasks = []
-        for ranges, items in zip(found, await offload(texts) if has_items else texts(), strict=True):
-            executor = state.executors.get(ranges.executor or "")
-            for index in range(ranges.start, ranges.stop):
-                key = (ranges.group, index)
-                step, row = steps.get(key), rows.get(key)
-                if row is not None and not (row.cpu_us or row.memory_bytes):
-                    row = None  # there are no measurements
-                reason = reasons.get(ranges.group, "")
-                tasks.append(
-                    TaskInfo(
-                        group=ranges.group,
-                        index=index,
-                        state=ranges.state,
-                        attempt=step.attempt if step is not None else ranges.attempt,
-                        executor=step.executor if step is not None else executor.name if executor else "",
-                        address=executor.address if executor else "",
-                        reason=reason or (step.reason if step is not None else ""),
-                        cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
-                        memory_bytes=None if row is None else row.memory_bytes or None,
-                        item=items[index - ranges.start] if items else "",
-                    )
-                )
-        return tasks
+        return await list_tasks(state, job, request)
 
     def _record_wait(self, task: api.Task | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
@@ -301,7 +288,7 @@ class Service(StateReader):
     async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
         leader = self.leader
         await self._proposer.propose(CloseGroups(request.uid))
-        return self._renewed(leader, request.uid)
+        return await self._renewed(leader, request.uid)
 
     async def cancel_tasks(self, request: api.CancelTasks, caller: Caller) -> tuple[tuple[int, int], ...]:
         leader = self.leader
@@ -312,14 +299,17 @@ class Service(StateReader):
         return canceled
 
     async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
-        return self._renewed(self.leader, request.uid)
+        return await self._renewed(self.leader, request.uid)
 
-    def _renewed(self, leader: Leader, uid: int) -> PoolInfo:
+    async def _renewed(self, leader: Leader, uid: int) -> PoolInfo:
         leader.clients.renew(uid)
         job = self.state.job_of(uid)
-        if job is None:
+        if job is not None:
+            return self._pool_info(job)
+        if (archived := await self.archived("", uid)) is None:
             raise NotFound(f"job with uid {uid} not found: it was deleted")
-        return self._pool_info(job)
+        (job,) = archived.jobs.values()
+        return PoolInfo(archived.summary.states[uid], job.failure, ())
 
     def _pool_info(self, job: Job, kept: tuple[str, ...] = ()) -> PoolInfo:
         state = self.state

@@ -23,12 +23,17 @@ class StateReader:
         self.archive: Archive | None = None
         self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
         raft.on_applied(self._on_applied)
+        machine.on_changed = self._on_changed
 
     def set_leader(self, leader: Leader | None, archive: Archive | None = None) -> None:
         if self._leader is not None:
             self._leader.watchers.end_term()
         self._leader, self.archive = leader, archive
         self._on_applied()
+
+    def _on_changed(self, uid: int) -> None:
+        if self._leader is not None:
+            self._leader.watchers.note_change(uid)
 
     def _on_applied(self) -> None:
         if self._leader is not None:
@@ -76,6 +81,9 @@ class StateReader:
         archived = await self.archived(job_id, uid)
         if archived is not None:
             return archived, archived.jobs[job_id]
+        job = state.jobs.get(job_id)  # it may have been unarchived in the meantime
+        if job is not None and uid in (0, job.uid):
+            return state, job
         if job is not None:
             raise NotFound(f"job {job_id} with uid {uid} was deleted; a newer job has the same id")
         raise job_not_found(job_id)

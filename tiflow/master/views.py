@@ -1,28 +1,32 @@
 """Read-only views of jobs, tasks and executors for clients."""
 
 from collections.abc import Iterable
+from itertools import islice
+from typing import Any
 
-from msgspec import Raw, msgpack
-from msgspec.structs import replace
+from msgspec import Struct, msgpack
+from msgspec.structs import asdict
 
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.session import Session
 from tiflow.meta.records import JobRow
 from tiflow.sched.model import Executor, Group, Job, JobState, ResultRow, job_state
 from tiflow.sched.state import State
-from tiflow.sched.views import Tasks, job_type, results, task_state, tasks
-from tiflow.spec.counting import has_more_values
-from tiflow.spec.items import item_text, items_slice
-from tiflow.spec.model import Command, GroupSpec, Millis, Python
+from tiflow.sched.views import job_type
+from tiflow.spec.model import Millis
 from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
 
-ITEM_CHARS = 200  #: shown of an item
-UPDATE_BYTES = 4 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
+UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
+
+_decode_info = msgpack.Decoder(JobInfo).decode
 
 
 def job_info(state: State, job: Job) -> JobInfo:
     job = state.jobs.get(job.id, job)
-    groups = state.groups_of(job)
+    return _info(job, state.groups_of(job))
+
+
+def _info(job: Job, groups: tuple[Group, ...]) -> JobInfo:
     status = job_state(job, groups)
     return JobInfo(
         id=job.id,
@@ -42,7 +46,7 @@ def job_info(state: State, job: Job) -> JobInfo:
             failed=job.dropped_failed,
             canceled=job.dropped_canceled,
         ),
-        revision=state.job_revision(job),
+        revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
         result_rows=job.result_rows,
     )
 
@@ -62,9 +66,21 @@ def _progress(group: Group) -> GroupProgress:
     )
 
 
+def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
+    """Return `JobRow.info`. Empty fields are left out, which halves its size."""
+
+    def filled(view: Struct) -> dict[str, Any]:
+        return {name: value for name, value in asdict(view).items() if value}
+
+    info = _info(job, groups)
+    return msgpack.encode(filled(info) | {"groups": list(map(filled, info.groups)), "dropped": filled(info.dropped)})
+
+
 def archived_info(row: JobRow) -> JobInfo:
-    """Return the view of a job that is only in the database. All its tasks are shown as one group."""
-    # the job has ended, so all other tasks were skipped
+    """Return the view of an archived job."""
+    if row.info:
+        return _decode_info(row.info)
+    # archived before format 4: all tasks are shown as one group. The job has ended, so the others were skipped
     skipped = row.total - row.succeeded - row.failed - row.canceled
     tasks = GroupProgress("", row.total, row.succeeded, row.failed, row.canceled, skipped=skipped)
     return JobInfo(
@@ -116,10 +132,11 @@ def check_rows_kept(job: Job, row: int) -> None:
 
 def first_error(state: State, job: Job) -> str:
     """Return the error of the first task that has finally failed; "" if there is none."""
-    if not any(group.failed for group in state.groups_of(job)):
-        return ""
-    rows = results(state, job.uid, 0, job.result_rows)
-    return next((row.error for _, row in rows if row.outcome == "failed"), "")
+    failed = (
+        state.results.of_group(job.uid, one.name, failed_only=True) for one in state.groups_of(job) if one.failed
+    )
+    first = [found for rows in failed for found in islice(rows, 1)]
+    return min(first)[1].error if first else ""
 
 
 def ended_info(state: State, number: int, row: ResultRow) -> Ended:
@@ -142,38 +159,6 @@ def ended_info(state: State, number: int, row: ResultRow) -> Ended:
         address=address,
         results=row.results,
     )
-
-
-def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> list[Tasks]:
-    """Return tasks of one group from `start` on, in order. Without a group, return running tasks of the whole job and
-    tasks that wait for a retry first, group by group."""
-    if not group:
-        found: list[Tasks] = []
-        for item in tasks(state, job, limit):
-            stop = min(item.stop, item.start + limit)
-            found.append(replace(item, stop=stop))
-            limit -= stop - item.start
-            if limit <= 0:
-                break
-        return found
-    check_task(state, job, group, start)
-    count = state.groups[job.uid, group].count
-    indexes = range(start, min(count, start + limit))
-    return [Tasks(group, i, i + 1, *task_state(state, job, group, i)) for i in indexes]
-
-
-def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
-    """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
-    if not spec.items or not isinstance(spec.work, Command | Python):
-        return []
-    return [_item_text(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
-
-
-def _item_text(item: Raw) -> str:
-    try:
-        return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
-    except ValueError:
-        return ""  # a pickle
 
 
 def check_task(state: State, job: Job, group: str, index: int) -> None:

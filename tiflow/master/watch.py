@@ -5,10 +5,11 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack
 
 from tiflow.eventloop import TIMER_STEP_S
+from tiflow.master.slices import next_turn
 from tiflow.master.state_reader import StateReader
 from tiflow.master.views import check_rows_kept, ended_info, first_that_fit, job_info, new_executors, newly_placed
 from tiflow.rpc.api import WatchJob
-from tiflow.sched.model import Job, job_state
+from tiflow.sched.model import WHOLE_ARCHIVE_FORMAT, Job, job_state
 from tiflow.sched.state import State
 from tiflow.sched.views import results
 from tiflow.spec.views import Ended, JobInfo, JobUpdate
@@ -62,13 +63,15 @@ class Watch:
                     return
                 if self._row >= job.result_rows:
                     await self._wait(loop)
+                else:
+                    await next_turn()
 
     async def _begin(self) -> None:
         """Wait until the state is no older than the request."""
         reader = self._reader
         start, job = reader.begin_read(), reader.state.job_of(self._uid)
         if job is not None and not job.spec.open and reader.leader.wall_ms() - job.submitted_at_ms < NEW_JOB_MS:
-            await reader.leader.watchers.until(self._has_results, NEW_JOB_MS / 1_000)
+            await reader.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
         if not self._uncommitted:
             await reader.read(start)
 
@@ -82,7 +85,7 @@ class Watch:
 
     def _update(self, state: State, job: Job) -> JobUpdate:
         found = first_that_fit(results(state, job.uid, self._row, ROWS_PER_UPDATE))
-        if self._archived is not None and not found:
+        if self._archived is not None and not found and state.format < WHOLE_ARCHIVE_FORMAT:
             check_rows_kept(job, self._row)
         self._row = found[-1][0] + 1 if found else max(self._row, job.result_rows)
         rows = tuple([ended_info(self._reader.state, *one) for one in found])
@@ -103,11 +106,11 @@ class Watch:
         if self._request.rows_only:
             if self._uid in reader.state.of_job and not self._request.uncommitted:
                 await asyncio.sleep(ROWS_INTERVAL_S)
-            await reader.leader.watchers.until(self._has_results, PLACED_INTERVAL_S)
+            await reader.leader.watchers.until(self._uid, self._has_results, PLACED_INTERVAL_S)
         else:
-            await reader.leader.watchers.until(self._is_urgent, UPDATE_INTERVAL_S)
+            await reader.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
         keepalive_in_s = self._sent_s + KEEPALIVE_S + TIMER_STEP_S - loop.time()
-        await reader.leader.watchers.until(self._has_changed, keepalive_in_s)
+        await reader.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
 
     def _is_urgent(self) -> bool:
         job = self._reader.state.job_of(self._uid)

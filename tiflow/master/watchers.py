@@ -16,33 +16,43 @@ class Watchers:
     """Wakes only the requests that a change concerns."""
 
     def __init__(self) -> None:
-        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._waiting: dict[int, dict[asyncio.Future[None], Callable[[], object]]] = {}  #: by job uid
+        self._changed: set[int] = set()
         self._uncommitted: dict[int, dict[object, list[Ended]]] = {}  #: by job uid and watcher
 
-    async def until(self, condition: Callable[[], object], timeout_s: float) -> None:
+    async def until(self, uid: int, condition: Callable[[], object], timeout_s: float) -> None:
         """Wait until the condition holds or the term ends, at most `timeout_s`. The condition is checked after each
-        entry, so it must be cheap."""
+        entry that changes the job."""
         if condition():
             return
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(max(timeout_s, 0.0), _wake, future)
-        self._waiting[future] = condition
+        waiting = self._waiting.setdefault(uid, {})
+        waiting[future] = condition
         try:
             await future
         finally:
             timer.cancel()
-            del self._waiting[future]
+            del waiting[future]
+            if not waiting:
+                del self._waiting[uid]
+
+    def note_change(self, uid: int) -> None:
+        if uid in self._waiting:
+            self._changed.add(uid)
 
     def notify(self) -> None:
-        """Check the conditions."""
-        for future, condition in self._waiting.items():
-            if condition():
-                _wake(future)
+        """Check the conditions of the jobs that have changed."""
+        while self._changed:
+            for future, condition in self._waiting.get(self._changed.pop(), {}).items():
+                if condition():
+                    _wake(future)
 
     def end_term(self) -> None:
-        for future in self._waiting:
-            _wake(future)
+        for waiting in self._waiting.values():
+            for future in waiting:
+                _wake(future)
 
     @contextmanager
     def uncommitted(self, uid: int) -> Iterator[list[Ended]]:
@@ -75,6 +85,7 @@ class Watchers:
             row = Ended(
                 placement.group, event.start, event.stop, placement.attempt, "succeeded", results=event.results
             )
+            self.note_change(placement.uid)
             for rows in self._uncommitted[placement.uid].values():
                 if len(rows) < UNCOMMITTED_MAX:
                     rows.append(row)

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from tiflow.errors import Unavailable
 from tiflow.meta.job_records import saved_of
 from tiflow.meta.records import EventRow, JobRow
-from tiflow.meta.store import CHUNK_ROWS, delete_rows
+from tiflow.meta.store import CHUNK_ROWS, delete_rows, read_archives
 from tiflow.meta.tables import (
     JOB_ARCHIVES,
     JOB_CHECKPOINTS,
@@ -21,12 +21,12 @@ from tiflow.meta.tables import (
     UNFINISHED,
     reason,
 )
-from tiflow.sched.model import Saved
+from tiflow.sched.model import ArchivedJob, Saved
 from tiflow.sched.snapshot import decode_state
 from tiflow.sched.state import State
 
 LIMIT_MAX = 1_000
-ARCHIVE_BYTES_MAX = 256 << 20  #: maximum size of an unpacked archive; a larger one is corrupt
+ARCHIVE_BYTES_MAX = 16 << 30  #: maximum size of an unpacked archive; a larger one is corrupt
 
 T = TypeVar("T")
 
@@ -72,20 +72,27 @@ class History:
             query = query.where(HAS_ENDED)
         return self._read(lambda connection: _job_rows(connection, query))
 
-    def archived(self, id: str, uid: int = 0) -> State | None:
+    def archived(self, id: str, uid: int = 0, known: State | None = None) -> State | None:
         """Return a state that contains only this job, which has ended: the newest with this id, or the one with
-        `uid`."""
-        query = (
-            sa.select(JOB_ARCHIVES.c.body)
-            .join(JOBS, JOBS.c.uid == JOB_ARCHIVES.c.uid)
-            .where(JOBS.c.id == id, HAS_ENDED)
-            .order_by(JOBS.c.uid.desc())
-            .limit(1)
-        )
-        if uid:
-            query = query.where(JOBS.c.uid == uid)
-        body = self._read(lambda connection: connection.scalar(query))
-        return None if body is None else unpack_archive(body)
+        `uid`; then the id may be "". An earlier answer, `known`, is returned if it is still the right one."""
+        query = sa.select(JOBS.c.uid, JOBS.c.mod_revision).where(HAS_ENDED).order_by(JOBS.c.uid.desc()).limit(1)
+        query = query.where(JOBS.c.uid == uid if uid else sa.true(), JOBS.c.id == id if id or not uid else sa.true())
+
+        def work(connection: sa.Connection) -> State | None:
+            if (row := connection.execute(query).first()) is None:
+                return None
+            if known is not None and row.uid in known.job_ids and row.mod_revision == known.revision:
+                return known
+            body = read_archives(connection, [row.uid]).get(row.uid)
+            return None if body is None else unpack_archive(body)
+
+        return self._read(work)
+
+    def ended(self, id: str) -> dict[ArchivedJob, str]:
+        """Return the ended jobs with this id, and their tokens."""
+        query = sa.select(JOBS.c.uid, JOBS.c.state, JOBS.c.token).where(JOBS.c.id == id, HAS_ENDED)
+        rows = self._read(lambda connection: connection.execute(query).all())
+        return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
 
     def events(self, uid: int, *, after: tuple[int, int] = (0, 0), limit: int = LIMIT_MAX) -> list[EventRow]:
         """Return events in order. `after` is (revision, seq) of the last event on the previous page."""
@@ -97,8 +104,8 @@ class History:
         query = query.limit(min(limit, LIMIT_MAX))
         return self._read(lambda connection: [EventRow(*row) for row in connection.execute(query)])
 
-    def archived_revisions(self, uids: Sequence[int]) -> dict[int, int]:
-        """Return the `mod_revision` of those jobs that are archived, by uid."""
+    def archived_revisions(self, uids: Sequence[int], *, whole: bool = False) -> dict[int, int]:
+        """Return the `mod_revision` of those jobs that are archived, by uid. `whole`: not before format 4."""
 
         def work(connection: sa.Connection) -> dict[int, int]:
             found: dict[int, int] = {}
@@ -107,6 +114,7 @@ class History:
                     JOB_ARCHIVES, JOBS.c.uid == JOB_ARCHIVES.c.uid
                 )
                 query = query.where(JOBS.c.uid.in_(uids[first : first + CHUNK_ROWS]), HAS_ENDED)
+                query = query.where(JOBS.c.info.is_not(None)) if whole else query
                 found.update((row.uid, row.mod_revision) for row in connection.execute(query))
             return found
 
@@ -121,15 +129,12 @@ class History:
         """Delete the finished jobs with this id that were submitted up to revision `uid_max`. Return their number."""
 
         def work(connection: sa.Connection) -> int:
-            uids = _ended_uids(connection, id, uid_max)
+            found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, HAS_ENDED)
+            uids = list(connection.scalars(found))
             delete_rows(connection, TABLES_OF_A_JOB, uids)
             return len(uids)
 
         return self._read(work)
-
-    def ended_uids(self, id: str, uid_max: int) -> list[int]:
-        """Return the uids of the jobs that `delete` would delete."""
-        return self._read(lambda connection: _ended_uids(connection, id, uid_max))
 
     def checkpoints(self, uid: int, key: str | None = None) -> list[Saved]:
         """Return all checkpoints of a job, or the one with `key`."""
@@ -155,10 +160,7 @@ def unpack_archive(body: bytes) -> State:
     return decode_state(data)
 
 
-def _ended_uids(connection: sa.Connection, id: str, uid_max: int) -> list[int]:
-    found = sa.select(JOBS.c.uid).where(JOBS.c.id == id, JOBS.c.uid <= uid_max, HAS_ENDED)
-    return list(connection.scalars(found))
-
-
 def _job_rows(connection: sa.Connection, query: sa.Select[Any]) -> list[JobRow]:
-    return [JobRow(**row) for row in connection.execute(query).mappings()]
+    return [
+        JobRow(**dict(zip(JobRow.__struct_fields__, row, strict=True))) for row in connection.execute(query).all()
+    ]

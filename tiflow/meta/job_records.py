@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from tiflow.meta.records import EventRow, JobRow
-from tiflow.meta.store import delete_rows, upsert
+from tiflow.meta.records import EventRow, JobRow, archive_parts
+from tiflow.meta.store import delete_rows, read_archives, upsert, write_archives
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
 from tiflow.sched.archive import ALL_JOBS
 from tiflow.sched.model import Saved
@@ -20,7 +20,8 @@ PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size
 
 
 class JobRecord(Struct, frozen=True, omit_defaults=True):
-    """Rows to add for a job, or its deletion. Writing it again changes nothing. It is a part of the log's format."""
+    """Rows to add for a job, or its deletion. With `job`, its checkpoints replace all earlier ones. Writing it again
+    changes nothing. It is a part of the log's format."""
 
     uid: int
     job: JobRow | None = None  #: without its spec, which is in the body, too
@@ -46,7 +47,7 @@ def read_records(connection: sa.Connection, uids: Sequence[int], *, checkpoints:
         return connection.execute(sa.select(*columns).where(table.c.uid.in_(uids)).order_by(*table.primary_key))
 
     jobs = {row.uid: JobRow(**row._mapping, spec=b"") for row in rows(JOBS)}
-    bodies = {row.uid: row.body for row in rows(JOB_ARCHIVES)}
+    bodies = read_archives(connection, uids)
     events, saved = defaultdict(list), defaultdict(list)
     for row in rows(JOB_EVENTS):
         events[row.uid].append(EventRow(*row))
@@ -79,21 +80,28 @@ def saved_of(row: Any) -> Saved:
 
 def _add(connection: sa.Connection, records: list[JobRecord]) -> None:
     bodies: dict[int, bytes] = {}
+    split: dict[int, bool] = {}
+    saved: dict[int, tuple[Saved, ...]] = {}
     for record in records:
-        if record.offset and record.uid not in bodies:
-            query = sa.select(JOB_ARCHIVES.c.body).where(JOB_ARCHIVES.c.uid == record.uid)
-            bodies[record.uid] = connection.scalar(query) or b""
+        uid = record.uid
+        if record.offset and uid not in bodies:
+            bodies |= read_archives(connection, [uid])
+            split[uid] = bool(connection.scalar(sa.select(JOBS.c.info).where(JOBS.c.uid == uid)))
         if record.body:
-            bodies[record.uid] = bodies.get(record.uid, b"")[: record.offset] + record.body
+            bodies[uid] = bodies.get(uid, b"")[: record.offset] + record.body
+        if record.job is not None:
+            split[uid], saved[uid] = bool(record.job.info), ()
+        saved[uid] = saved.get(uid, ()) + record.checkpoints
+    write_archives(connection, {uid: archive_parts(one, split=split.get(uid, False)) for uid, one in bodies.items()})
+    delete_rows(connection, (JOB_CHECKPOINTS,), [record.uid for record in records if record.job is not None])
     checkpoints = [
-        {"uid": record.uid, "key": one.key, "value": one.value, "attempt": one.attempt, "updated_at_ms": one.at_ms}
-        for record in records
-        for one in record.checkpoints
+        {"uid": uid, "key": one.key, "value": one.value, "attempt": one.attempt, "updated_at_ms": one.at_ms}
+        for uid, values in saved.items()
+        for one in values
     ]
     for table, rows in (
         (JOBS, [asdict(record.job) for record in records if record.job is not None]),
         (JOB_EVENTS, [asdict(event) for record in records for event in record.events]),
-        (JOB_ARCHIVES, [{"uid": uid, "body": body} for uid, body in bodies.items()]),
         (JOB_CHECKPOINTS, checkpoints),
     ):
         if rows:

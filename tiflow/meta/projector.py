@@ -11,8 +11,10 @@ checked at intervals even if nothing changes, and a `Guard` is told about a reve
 import asyncio
 import logging
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
+from itertools import chain
 from typing import Final, Protocol
 
 import structlog
@@ -52,7 +54,7 @@ class Guard(Protocol):
         """Record that the database is at `revision` and was not reverted."""
 
 
-ROWS_MAX: Final = 1_000  #: maximum number of jobs in one transaction
+ROWS_MAX: Final = 100  #: maximum number of jobs in one transaction; the event loop collects them without a pause
 PAUSE_S: Final = 0.2  #: pause between two transactions, so that changes share a transaction, in seconds
 RECHECK_S: Final = 1.0  #: maximum wait without a wake(), so that a missing one only causes a delay, in seconds
 CHECK_INTERVAL_S: Final = 3.0  #: interval at which the revision of the database is read, in seconds
@@ -91,6 +93,7 @@ class Projector:
         self._check_interval_s = check_interval_s
         self._checked_at_s = 0.0
         self._changed = asyncio.Event()
+        self._writing = asyncio.Lock()
         self._revision = 0
         self._source_revision = 0
         self._last_error: str | None = None
@@ -155,6 +158,13 @@ class Projector:
             if len(self._refused) < REFUSED_MAX:
                 self._refused.setdefault(uid, Refused(uid, id, 0))
 
+    async def rewrite(self, uids: Collection[int]) -> None:
+        """Try to write jobs again now."""
+        async with self._writing:
+            written = chain.from_iterable([versions for _, versions in self._source.versions(uids)])
+            with suppress(SQLAlchemyError):
+                await asyncio.to_thread(self._store.rewrite, self._revision, written)
+
     def check_now(self) -> None:
         """Read the revision of the database as soon as possible."""
         self._checked_at_s = 0.0
@@ -175,7 +185,8 @@ class Projector:
                 if expected is None or loop.time() - self._checked_at_s >= self._check_interval_s:
                     expected = await self._read_position()
                     self._checked_at_s = loop.time()
-                step = await self._advance(expected)
+                async with self._writing:
+                    step = await self._advance(expected)
                 self.contacted = True
             except Exception as error:  # noqa: BLE001  an error of the archive must never stop scheduling
                 self._failed(error)
@@ -188,8 +199,8 @@ class Projector:
             if step is _Step.NOTHING_LEFT:
                 await self._wait()
             else:
-                expected = self._revision if step is _Step.WRITTEN else None
-                await asyncio.sleep(self._pause_s)
+                expected = None if step is _Step.MISSED else self._revision
+                await asyncio.sleep(0 if step is _Step.MORE_LEFT else self._pause_s)
 
     async def _read_position(self) -> int:
         failures, self._failures = self._failures, 0  # a failure to connect is not caused by a record
@@ -218,7 +229,7 @@ class Projector:
         if not await self._write(expected, batch):
             return _Step.MISSED
         self._set_revision(to)
-        return _Step.WRITTEN
+        return _Step.MORE_LEFT if batch.is_cut else _Step.WRITTEN
 
     async def _check_reverted(self, now: Batch) -> bool:
         """Check whether the database was reverted to an older revision, which means that a backup was restored. Jobs
@@ -353,6 +364,7 @@ class Projector:
 class _Step(Enum):
     NOTHING_LEFT = auto()
     WRITTEN = auto()
+    MORE_LEFT = auto()
     MISSED = auto()  #: another writer has updated the database: this master may no longer be the leader
 
 

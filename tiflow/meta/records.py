@@ -7,11 +7,19 @@ from msgspec import Struct
 from tiflow.spec.model import Millis
 
 PACKET_OVERHEAD = 4_096  #: size of the rest of a statement, in bytes
+ARCHIVE_PART_BYTES = 4 << 20
 
 
 def packet_bytes(body: bytes) -> int:
     """Return the approximate size of a statement that contains `body`. Escaping doubles some bytes."""
     return 2 * len(body) - len(body.translate(None, b"\0\n\r\x1a\"'\\")) + PACKET_OVERHEAD
+
+
+def archive_parts(body: bytes, *, split: bool) -> list[bytes]:
+    """Return the bodies of the rows of an archive. Releases before format 4 cannot read one that is split."""
+    if not split:
+        return [body]
+    return [body[at : at + ARCHIVE_PART_BYTES] for at in range(0, len(body), ARCHIVE_PART_BYTES)]
 
 
 class JobRow(Struct, frozen=True, kw_only=True):
@@ -33,6 +41,7 @@ class JobRow(Struct, frozen=True, kw_only=True):
     started_at_ms: Millis = 0  #: 0: not started
     ended_at_ms: Millis = 0  #: 0: not ended
     mod_revision: int
+    info: bytes | None = None  #: msgpack of `JobInfo` if the job has ended; None before format 4
 
 
 class EventRow(Struct, frozen=True):
@@ -62,7 +71,7 @@ class JobVersion(Struct, frozen=True):
     @property
     def packet(self) -> int:
         """The packet size that the server must accept, in bytes."""
-        return max(packet_bytes(self.job.spec), packet_bytes(self.archive or b""))
+        return max(map(packet_bytes, (self.job.spec, *archive_parts(self.archive or b"", split=bool(self.job.info)))))
 
 
 class Refused(Struct, frozen=True):
@@ -89,3 +98,4 @@ class Batch(Struct, frozen=True):
     deleted: tuple[int, ...] = ()  #: uids of deleted jobs
     persisted: int = 0  #: the highest revision at which the masters have seen the database
     pruned: int = 0  #: number of jobs that were pruned from the masters so far
+    is_cut: bool = False  #: whether more changes did not fit

@@ -20,6 +20,9 @@ LOCK_NAME: Final = "tiflow-metadata-schema"
 LOCK_WAIT_S: Final = 30  #: maximum wait for another migration, in seconds
 STEP_S_MAX: Final = 3_600  #: time limit of one statement, in seconds; large tables take long
 BASE: Final = "base"  #: an empty database
+#: The newest version only adds what the previous release ignores. The database records it as the version before, so
+#: that masters of that release continue to use it during an upgrade. It is recognized by the table that it adds.
+COMPATIBLE, RECORDED_AS, ADDED_TABLE = "0004", "0003", "job_archive_parts"
 
 
 class NewerSchema(Exception):
@@ -83,7 +86,8 @@ def _scripts() -> ScriptDirectory:
 
 
 def _current(connection: sa.Connection) -> str:
-    return MigrationContext.configure(connection).get_current_revision() or BASE
+    recorded = MigrationContext.configure(connection).get_current_revision() or BASE
+    return COMPATIBLE if recorded == RECORDED_AS and sa.inspect(connection).has_table(ADDED_TABLE) else recorded
 
 
 def _target(to: str) -> str:
@@ -116,7 +120,12 @@ def _run(before: str, target: str, **options: Any) -> None:
     with EnvironmentContext(Config(), scripts, fn=steps, destination_rev=target, **printed) as run:
         # MySQL commits each DDL statement anyway, and on SQLite the lock already is a transaction
         run.configure(transactional_ddl=False, output_buffer=out, **options)
-        run.run_migrations()
+        if before == COMPATIBLE != target:
+            run.execute(f"UPDATE alembic_version SET version_num = '{COMPATIBLE}'")
+        if before != target:
+            run.run_migrations()
+        if before != COMPATIBLE == target:
+            run.execute(f"UPDATE alembic_version SET version_num = '{RECORDED_AS}'")
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """The transactions of the projector. All functions block: call them in a thread."""
 
 from collections.abc import Collection, Iterable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import sqlalchemy as sa
@@ -10,13 +10,27 @@ from msgspec.structs import asdict, replace
 from sqlalchemy.dialects import mysql, sqlite
 
 from tiflow.meta import schema
-from tiflow.meta.records import Batch, JobVersion, Refused
-from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, PROJECTION, TABLES_OF_A_JOB, UNFINISHED
+from tiflow.meta.records import Batch, JobVersion, Refused, archive_parts
+from tiflow.meta.tables import (
+    JOB_ARCHIVE_PARTS,
+    JOB_ARCHIVES,
+    JOB_EVENTS,
+    JOBS,
+    PROJECTION,
+    TABLES_OF_A_JOB,
+    UNFINISHED,
+)
 from tiflow.parts import in_parts
 
 #: maximum number of uids in one statement: SQLite accepts 32,766 variables, and MySQL limits packets
 CHUNK_ROWS = 500
 PART_BYTES = 4 << 20  #: maximum size of the bodies in memory at a time, unless a single version is larger
+
+_UIDS: sa.BindParameter[Any] = sa.bindparam("uids", expanding=True)
+_ARCHIVES = sa.union_all(  # one statement, so that all parts are of the same version
+    sa.select(JOB_ARCHIVES.c.uid, sa.literal(0), JOB_ARCHIVES.c.body).where(JOB_ARCHIVES.c.uid.in_(_UIDS)),
+    sa.select(JOB_ARCHIVE_PARTS).where(JOB_ARCHIVE_PARTS.c.uid.in_(_UIDS)),
+)
 
 
 class ForeignCluster(Exception):
@@ -142,12 +156,14 @@ class Store:
             written = [*map(_without_bodies, written[:without_bodies]), *written[without_bodies:]]
         for part in in_parts(written, lambda one: one.size, PART_BYTES, CHUNK_ROWS):
             events = [asdict(event) for one in part for event in one.events]
-            archives = [{"uid": one.job.uid, "body": one.archive} for one in part if one.archive is not None]
             self._write(connection, JOBS, [asdict(one.job) for one in part])
             self._write(connection, JOB_EVENTS, events)
-            self._write(connection, JOB_ARCHIVES, archives)
-            # delete archives of jobs that had ended but run again
+            # a job without an archive may have had one, before it ran again
             delete_rows(connection, (JOB_ARCHIVES,), [one.job.uid for one in part if one.archive is None])
+            bodies = {
+                one.job.uid: archive_parts(one.archive, split=bool(one.job.info)) for one in part if one.archive
+            }
+            write_archives(connection, bodies)
         return refused
 
     def _write(self, connection: sa.Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
@@ -174,7 +190,27 @@ def read_projection(engine: sa.Engine) -> tuple[str, Position] | None:
 
 def _without_bodies(version: JobVersion) -> JobVersion:
     """Return the version without its bodies. Its revision is 0, so that it differs from the masters' version."""
-    return JobVersion(replace(version.job, spec=b"", mod_revision=0), version.events)
+    return JobVersion(replace(version.job, spec=b"", mod_revision=0, info=None), version.events)
+
+
+def write_archives(connection: sa.Connection, parts: dict[int, list[bytes]]) -> None:
+    """Replace archives. `parts` are by uid; see `archive_parts`."""
+    if not parts:
+        return
+    first = [{"uid": uid, "body": bodies[0]} for uid, bodies in parts.items()]
+    connection.execute(upsert(connection.dialect.name, JOB_ARCHIVES), first)
+    delete_rows(connection, (JOB_ARCHIVE_PARTS,), parts)
+    for uid, bodies in parts.items():
+        for part, body in enumerate(bodies[1:], 1):
+            connection.execute(JOB_ARCHIVE_PARTS.insert(), {"uid": uid, "part": part, "body": body})
+
+
+def read_archives(connection: sa.Connection, uids: Collection[int]) -> dict[int, bytes]:
+    """Return the archives of those jobs that have one, by uid."""
+    parts: dict[int, dict[int, bytes]] = {}
+    for uid, part, body in connection.execute(_ARCHIVES, {"uids": list(uids)}):
+        parts.setdefault(uid, {})[part] = body
+    return {uid: b"".join([found[part] for part in sorted(found)]) for uid, found in parts.items() if 0 in found}
 
 
 def delete_rows(connection: sa.Connection, tables: Collection[sa.Table], uids: Collection[int]) -> None:
@@ -184,6 +220,7 @@ def delete_rows(connection: sa.Connection, tables: Collection[sa.Table], uids: C
             connection.execute(table.delete().where(table.c.uid.in_(uids[first : first + CHUNK_ROWS])))
 
 
+@cache
 def upsert(dialect: str, table: sa.Table) -> sa.Insert:
     """Return a statement that inserts rows, or overwrites all columns except the key."""
     names = [column.name for column in table.columns if not column.primary_key]

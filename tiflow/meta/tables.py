@@ -72,6 +72,7 @@ JOBS = sa.Table(
     sa.Column("started_at_ms", sa.BigInteger, nullable=False),
     sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
     sa.Column("mod_revision", sa.BigInteger, nullable=False),
+    sa.Column("info", _BYTES, nullable=True),
 )
 
 #: The events of jobs, ordered by (revision, seq).
@@ -113,9 +114,17 @@ JOB_ARCHIVES = sa.Table(
     sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
     sa.Column("body", _BYTES, nullable=False),
 )
+#: The rest of an archive that is too large for one statement, in parts from 1 on.
+JOB_ARCHIVE_PARTS = sa.Table(
+    "job_archive_parts",
+    METADATA,
+    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("part", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("body", _BYTES, nullable=False),
+)
 
 #: All tables with rows of a job, by its uid.
-TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_FENCES, JOB_ARCHIVES)
+TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_FENCES, JOB_ARCHIVES, JOB_ARCHIVE_PARTS)
 TERMINAL = tuple(sorted(str(state) for state in JOB_TERMINAL))
 UNFINISHED = tuple(sorted(str(state) for state in JobState if state not in JOB_TERMINAL))
 

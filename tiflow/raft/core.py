@@ -28,6 +28,10 @@ log = structlog.get_logger()
 
 SNAPSHOT_RETRY_S: Final = 10.0  # delay after a snapshot that did not fit on the disk
 APPLY_MAX: Final = 1000  # entries applied in one tick, so that a long replay does not delay heartbeats
+APPLY_S_MAX: Final = 0.003  # the same as a time
+# A snapshot is also due when a restart would need this long to apply the log, plus the time to load the snapshot.
+REPLAY_S_MAX: Final = 1.0
+LOAD_BYTES_PER_S: Final = 20 << 20
 UNKNOWN_VOTE: Final = "?"  # an earlier vote may be lost, so the member does not vote again in this term
 
 #: callback of a proposal, called once with its reply or with the failure
@@ -92,7 +96,7 @@ class Core(Replication):
         self._snapshot_forced = False
         self._snapshot_not_before = 0.0
         self.snapshot_error: BaseException | None = None  #: why the last snapshot was not written
-        self._bytes_since_snapshot = 0
+        self._bytes_since_snapshot, self._replay_s = 0, 0.0
         self.applied_count = 0  #: number of entries applied since the start
 
         conf = SyncObjConf(
@@ -322,6 +326,7 @@ class Core(Replication):
         place = applied + 1 - self._journal.first_index
         if place < 0:
             raise Fatal(f"entry {applied + 1} is missing: the log begins at entry {self._journal.first_index}")
+        began_s = now_s()
         for command, index, term in self._journal[place : place + until - applied]:
             reply = self._SyncObj__doApplyCommand(command)
             self._SyncObj__raftLastApplied = index
@@ -332,7 +337,10 @@ class Core(Replication):
                 waiting[1](reply, None)
             elif term == self.raftCurrentTerm and self.state == LEADER:
                 self._leading_term = term  # the leader's no-op: all entries of earlier terms are applied
-        self.applied_count += until - applied
+            if now_s() - began_s > APPLY_S_MAX:
+                break
+        self._replay_s += now_s() - began_s
+        self.applied_count += self.raftLastApplied - applied
         return False
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> Any:
@@ -379,7 +387,7 @@ class Core(Replication):
         self._journal.adopt_snapshot(snapshot.index, snapshot.term)
         self._SyncObj__raftLastApplied = snapshot.index
         self._commit_known = max(self._commit_known, snapshot.index)
-        self._bytes_since_snapshot = 0
+        self._bytes_since_snapshot, self._replay_s = 0, 0.0
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
         raise AssertionError("pysyncobj must not load snapshots")
@@ -394,13 +402,15 @@ class Core(Replication):
             return
         covered = self.raftLastApplied - max(self._snapshots.index, 1)
         due = covered >= self._limits.snapshot_entries or self._bytes_since_snapshot >= self._limits.snapshot_bytes
+        if self._replay_s > REPLAY_S_MAX and not self.busy:
+            due = due or self._replay_s > REPLAY_S_MAX + self._snapshots.size / LOAD_BYTES_PER_S
         if not (due or self._snapshot_forced) or covered <= 0:
             return
         if now_s() < self._snapshot_not_before and not self._snapshot_forced:
             return
         self._snapshot_forced = False
         self.snapshot_error = None
-        self._bytes_since_snapshot = 0
+        self._bytes_since_snapshot, self._replay_s = 0, 0.0
         index = self.raftLastApplied
         term = self._journal.term_of(index)
         assert term is not None

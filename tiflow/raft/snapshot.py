@@ -96,16 +96,16 @@ class _SnapshotWriter:
         self._fsync = fsync
         self._file = path.open("wb")
         self._crc = 0
-        self._length = 0
+        self.length = 0
         self._unsynced = 0
         self._put(MAGIC + HEAD.pack(index, term))
 
     def write(self, data: bytes) -> None:
-        self._length += len(data)
+        self.length += len(data)
         self._put(data)
 
     def finish(self, final: Path) -> None:
-        self._put(TAIL.pack(self._length, 0)[:-_CRC_BYTES])
+        self._put(TAIL.pack(self.length, 0)[:-_CRC_BYTES])
         self._file.write(struct.pack("<I", self._crc))
         self._file.flush()
         if self._fsync:
@@ -139,6 +139,7 @@ class SnapshotStore:
 
     def __init__(self, directory: Path, *, run: Runner, fsync: bool = True, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.index = 0  #: index of the last entry that the newest snapshot covers; 0: no snapshot
+        self.size = 0  #: of its body, in bytes
         self.chunk_bytes = chunk_bytes
         self._path = directory / "snapshot"
         self._run = run
@@ -168,7 +169,7 @@ class SnapshotStore:
         if not self._path.exists():
             return None
         snapshot = read_snapshot(self._path)
-        self.index = snapshot.index
+        self.index, self.size = snapshot.index, len(snapshot.body)
         return snapshot
 
     # ---- taking a snapshot
@@ -205,7 +206,7 @@ class SnapshotStore:
                 save.discard()
                 failed(result)
                 return
-            self.index = max(self.index, save.index)
+            self.index, self.size = max(self.index, save.index), save.length
             saved(save.index)
             wake()
 
@@ -297,7 +298,7 @@ class SnapshotStore:
         self._incoming_path.rename(self._path)
         if self._fsync:
             sync_directory(self._path.parent)
-        self.index = snapshot.index
+        self.index, self.size = snapshot.index, len(snapshot.body)
 
     def close(self) -> None:
         """Close all files. No work passed to `run` may be pending."""

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition
 from tiflow.sched.commands import DeleteArchived, ImportJobs, SetStorage
 from tiflow.sched.draft import ArchiveChange, Draft
+from tiflow.sched.jobs import check_deletions
 from tiflow.sched.model import MASTERS, JobEvents, Saved, Storage
 from tiflow.sched.prune import archive_of
+from tiflow.sched.schedules import set_archived_run
 
 ALL_JOBS = 0  #: as the uid of a deletion
 
@@ -41,6 +43,11 @@ def import_jobs(draft: Draft, command: ImportJobs) -> None:
 
 
 def delete_archived(draft: Draft, command: DeleteArchived) -> None:
+    state = draft.state
+    jobs = {job.uid: job for job in command.jobs if job.uid not in state.job_ids and job.uid not in state.deleted}
+    if jobs:
+        check_deletions(state, len(jobs))
+        draft.deleted_archived = tuple(job for uid, job in jobs.items() if uid != ALL_JOBS)
     for uid in command.uids:
         if uid != ALL_JOBS and uid not in draft.state.job_ids:
             draft.checkpoints.append(draft.state.checkpoints.removal(uid))
@@ -51,17 +58,24 @@ def add_archive_changes(draft: Draft) -> None:
     """Add what follows from the other changes of a command: pruned jobs and old events move to the archive, and
     deleted jobs leave nothing behind."""
     state = draft.state
-    for job in draft.deleted_jobs:
-        if job.uid in state.checkpoints.jobs:
-            draft.checkpoints.append(state.checkpoints.removal(job.uid))
+    if draft.deleted_jobs or draft.deleted_archived:
+        for uid in [job.uid for job in draft.deleted_jobs] + [job.uid for job in draft.deleted_archived]:
+            set_archived_run(draft, uid, None)
+            if uid in state.checkpoints.jobs:
+                draft.checkpoints.append(state.checkpoints.removal(uid))
+            if state.storage.place != MASTERS and state.archived and draft.deleted_archived:  # a move may have it
+                draft.archived.append(ArchiveChange(uid, deleted=True))
     if state.storage.place != MASTERS:
         return
+    for archived in draft.deleted_archived:
+        draft.archived.append(ArchiveChange(archived.uid, deleted=True))
     for uid, events in draft.events.items():
         if len(events.events) > state.limits.events_max * 3 // 4:
             draft.events[uid] = _archive_old_events(draft, events)
     for job in draft.deleted_jobs:
         known = draft.events.get(job.uid) or state.events.get(job.uid)
-        if job.uid < state.storage.revision or (known is not None and known.archived):  # imported, or see above
+        was_imported = job.uid < state.storage.revision
+        if was_imported or job.unarchived or (known is not None and known.archived):
             draft.archived.append(ArchiveChange(job.uid, deleted=True))
     for job, _ in draft.pruned:
         checkpoints = _take_checkpoints(draft, job.uid)

@@ -179,6 +179,8 @@ def _check_tables(state: State) -> None:
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
     assert all(uid == story.uid and uid in state.job_ids for uid, story in state.stories.items())
     assert len(state.pruned) <= state.limits.pruned_max
+    assert len(state.submissions) <= state.limits.clients_max
+    assert len(state.results) == sum(1 for _ in state.results)
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):
         _check_order(table.values())
@@ -199,6 +201,8 @@ def _check_indexes(state: State) -> None:
     for index in (
         "job_ids",
         "summary",
+        "schedule_of",
+        "with_client",
         "spec_bytes",
         "story_chars",
         "names",
@@ -212,7 +216,6 @@ def _check_indexes(state: State) -> None:
         "fires",
         "usage",
         "queues",
-        "rows_of",
         "lost",
     ):
         assert getattr(state, index) == getattr(fresh, index), index

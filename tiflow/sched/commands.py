@@ -18,15 +18,21 @@ from tiflow.sched.model import (
     SCHEDULE_NAME_CHARS_MAX,
     SLOTS_MAX,
     WEIGHT_MAX,
+    ArchivedJob,
+    Group,
     ItemsRead,
+    Job,
+    PackedRows,
+    ResultRow,
     Saved,
+    Story,
 )
 from tiflow.spec.model import CRON_CHARS_MAX, TIMEOUT_MS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
-FORMAT: Final = 3
+FORMAT: Final = 4
 RANGES_MAX = 1_000  #: ranges of tasks in one command
 
 Token: TypeAlias = Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -406,11 +412,32 @@ class ImportJobs(Record, frozen=True, tag=38):
 
 
 class DeleteArchived(Record, frozen=True, tag=39):
-    """Delete jobs from the archive of the masters. Idempotent, because uids are not reused."""
+    """Delete jobs from the archive. Idempotent, because uids are not reused."""
 
     since: ClassVar[int] = 3
 
-    uids: tuple[int, ...]
+    uids: tuple[int, ...]  #: before format 4, and only in the archive of the masters
+    jobs: Annotated[tuple[ArchivedJob, ...], Since(4)] = ()
+
+
+class UnarchiveJob(Record, frozen=True, tag=46):
+    """Return an archived job to the state, so that other commands can change it. A large job needs several of these.
+    Nothing is visible before the last one, which has `job`. Idempotent: ignored if the job is in the state."""
+
+    since: ClassVar[int] = 4
+
+    uid: int
+    part: int = 0  #: counts up; 0 drops the parts of an earlier attempt, and so does PruneJobs
+    groups: tuple[Group, ...] = ()
+    #: group, chunk, and the bit sets of `Ended` in little endian
+    ended: tuple[tuple[str, int, tuple[bytes, ...]], ...] = ()
+    packed: tuple[PackedRows, ...] = ()
+    row_numbers: tuple[int, ...] = ()  #: of `rows`
+    rows: tuple[ResultRow, ...] = ()
+    checkpoints: tuple[Saved, ...] = ()
+    fences: dict[str, int] = {}
+    story: Story | None = None
+    job: Job | None = None
 
 
 class RestoreJob(Record, frozen=True, tag=26):
@@ -501,6 +528,7 @@ AnyCommand: TypeAlias = (
     | WriteCheckpoints
     | ImportJobs
     | DeleteArchived
+    | UnarchiveJob
     | StartWorkers
     | StopWorkers
     | AskOnce

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from tiflow.sched.checkpoint_table import CheckpointChange
 from tiflow.sched.model import (
+    ArchivedJob,
     Drain,
     Ended,
     Executor,
@@ -14,6 +15,7 @@ from tiflow.sched.model import (
     Group,
     Job,
     JobEvents,
+    PackedRows,
     Placement,
     Project,
     Pruned,
@@ -21,8 +23,11 @@ from tiflow.sched.model import (
     Retry,
     Saved,
     Schedule,
+    Story,
+    Submission,
 )
-from tiflow.sched.state import ChunkKey, GroupKey, RowKey, State
+from tiflow.sched.result_table import RowKey
+from tiflow.sched.state import ChunkKey, GroupKey, State
 from tiflow.spec.record import Record
 
 _NOTHING = Ended()
@@ -58,6 +63,7 @@ class Draft:
         "archived",
         "checkpoints",
         "closed",
+        "deleted_archived",
         "deleted_jobs",
         "drains",
         "dropped",
@@ -73,6 +79,7 @@ class Draft:
         "limits",
         "marks",
         "next_placement",
+        "packed",
         "persisted",
         "placements",
         "projects",
@@ -85,7 +92,10 @@ class Draft:
         "state",
         "steps",
         "storage",
+        "story",
+        "submission",
         "touched",
+        "unarchiving",
     )
 
     def __init__(self, state: State) -> None:
@@ -106,6 +116,11 @@ class Draft:
         self.schedules: dict[str, Schedule | None] = {}  #: None: it is deleted
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
         self.deleted_jobs: list[Job] = []
+        self.deleted_archived: tuple[ArchivedJob, ...] = ()
+        self.submission: Submission | None = None
+        self.unarchiving = state.unarchiving
+        self.packed: tuple[PackedRows, ...] = ()  #: of a job that returns from the archive, as is `story`
+        self.story: Story | None = None
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.events: dict[int, JobEvents] = {}
         self.steps: list[Step] = []
@@ -135,6 +150,15 @@ class Draft:
             self.events,
         ):
             yield from (record for record in cast(dict[Any, Record | None], table).values() if record is not None)
+
+    def changed_jobs(self) -> Iterator[int]:
+        """Yield the uids of the jobs that are written or removed, or whose groups are."""
+        for job in (*self.jobs.values(), *self.deleted_jobs):
+            yield job.uid
+        for job, _ in self.pruned:
+            yield job.uid
+        for uid, _name in self.groups:
+            yield uid
 
     def add_steps(self, uid: int, tasks: Iterable[tuple[int, int]], details: StepDetails) -> None:
         """Add an event of these ranges of tasks to the story of a job."""

@@ -1,6 +1,7 @@
 """Handlers that submit, pause, resume, cancel, expire and delete jobs, and that rerun tasks whose result was lost."""
 
 from collections.abc import Iterator
+from typing import TypeAlias
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -14,21 +15,52 @@ from tiflow.sched.commands import (
     RerunLost,
     ResumeJob,
     SubmitJob,
+    TriggerSchedule,
 )
 from tiflow.sched.draft import Draft
-from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, Pruned, ResultRow, Retry, job_state
+from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, Pruned, ResultRow, Retry, Submission, job_state
 from tiflow.sched.projects import check_quotas
 from tiflow.sched.state import State
+from tiflow.sched.submissions import parse_token, repeated
 from tiflow.sched.tasks import fresh_runs, runs, unset_succeeded
 from tiflow.spec.model import JobSpec, Millis
 
+Submitted: TypeAlias = Job | Submission | Pruned  #: the latter two: it was submitted before, and has left the state
 
-def submit_job(draft: Draft, command: SubmitJob) -> Job | Pruned:
+
+def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
     """Submit a job. Return it, or the one that was submitted before with the same token."""
-    job = start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
+    job = submit_once(draft, command.spec, command)
     if command.from_uid and job.id in draft.jobs:
         job = draft.jobs[job.id] = replace(draft.jobs[job.id], from_uid=command.from_uid)
     return job
+
+
+def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedule) -> Submitted:
+    """Start a job for a client, unless its request is a repeated one."""
+    state, token = draft.state, command.token
+    if (existing := state.jobs.get(spec.id)) is not None and existing.token == token:
+        return existing
+    if state.format >= Submission.since and (earlier := repeated(state, spec.id, token, command.token_at_ms)):
+        return earlier
+    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
+    if state.format >= Submission.since:
+        draft.submission = Submission(*parse_token(token), job.id, job.uid, state.now_ms)
+    return job
+
+
+def id_is_taken(job_id: str) -> AlreadyExists:
+    return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
+
+
+def check_room(state: State, job_id: str, spec_bytes: int) -> None:
+    """Raise ResourceExhausted if the state has no room for another job."""
+    if len(state.jobs) >= state.limits.jobs_max:
+        raise ResourceExhausted(
+            f"at most {state.limits.jobs_max} jobs can exist, apart from archived ones; wait until some have ended, "
+            "or submit many tasks as one job; `tiflow cluster status` shows whether the archive is available"
+        )
+    check_specs(state, f"job {job_id}", spec_bytes)
 
 
 def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job | Pruned:
@@ -36,10 +68,10 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
     raises."""
     state, limits = draft.state, draft.state.limits
     existing = state.jobs.get(spec.id)
-    if existing is not None:
-        if existing.token == token:
-            return existing
-        raise AlreadyExists(f"job {spec.id} already exists; use another id, or delete the job when it has ended")
+    if existing is not None and existing.token == token:
+        return existing
+    if existing is not None or spec.id in state.archived_jobs.uids:
+        raise id_is_taken(spec.id)
     if (pruned := state.pruned.get(token)) is not None:
         return pruned
     if state.now_ms - token_at_ms > limits.submit_window_ms:
@@ -48,9 +80,7 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         raise FailedPrecondition(
             f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
         )
-    if len(state.jobs) >= limits.jobs_max:
-        raise ResourceExhausted(f"at most {limits.jobs_max} jobs can exist; delete some that have ended")
-    check_specs(state, f"job {spec.id}", spec_bytes)
+    check_room(state, spec.id, spec_bytes)
     check_quotas(state, spec)
     uid = state.revision
     job = Job(
@@ -149,12 +179,17 @@ def delete_job(draft: Draft, command: DeleteJob) -> None:
     status = job_state(job, draft.state.groups_of(job))
     if status not in JOB_TERMINAL:
         raise FailedPrecondition(f"job {job.id} is {status}; cancel it, then delete it when it has ended")
-    if len(draft.state.deleted) >= (most := draft.state.limits.deleted_max):
+    check_deletions(draft.state, 1)
+    draft.deleted_jobs.append(job)
+
+
+def check_deletions(state: State, count: int) -> None:
+    """Raise ResourceExhausted if there is no room for the notes of more deletions."""
+    if len(state.deleted) + count > (most := state.limits.deleted_max):
         raise ResourceExhausted(
             f"{most} deletions of jobs are not in the metadata database yet; check that it can be reached "
             "(`tiflow cluster status`)"
         )
-    draft.deleted_jobs.append(job)
 
 
 def rerun_lost(draft: Draft, command: RerunLost) -> None:

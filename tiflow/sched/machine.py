@@ -55,6 +55,7 @@ from tiflow.sched.commands import (
     SubmitJob,
     TaskEvents,
     TriggerSchedule,
+    UnarchiveJob,
     UndrainExecutor,
     UpdateJob,
     WriteCheckpoints,
@@ -92,6 +93,7 @@ from tiflow.sched.settle import settle
 from tiflow.sched.snapshot import decode_state, encode_state
 from tiflow.sched.state import State
 from tiflow.sched.tasks import block_tasks, place_tasks, task_events
+from tiflow.sched.unarchive import unarchive_job
 from tiflow.spec.record import clear_newer_fields
 
 MARKS_MAX = 100  #: a part of the format: marks are in the state
@@ -118,11 +120,13 @@ class Machine:
     Attributes:
         state: Read-only. Do not store a reference to it, because `restore` replaces it.
         on_archived: Receives each change to the archive of the masters, with its number.
+        on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
     """
 
     def __init__(self) -> None:
         self.state = State()
         self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
+        self.on_changed: Callable[[int], None] = lambda uid: None
 
     def apply(self, entry: bytes) -> list[Reply]:
         """Apply one log entry. Return one reply per command; errors are replies, too.
@@ -140,7 +144,7 @@ class Machine:
         for command in decoded.commands:
             if isinstance(command, SetFormat):
                 _check_known(command.format)
-        return [_apply_command(state, command, self.on_archived) for command in decoded.commands]
+        return [_apply_command(self, command) for command in decoded.commands]
 
     def snapshot(self) -> Iterator[bytes]:
         """Copy the tables of the state now, and encode them in slices of about 1 ms while the result is iterated."""
@@ -157,6 +161,7 @@ class Machine:
         except (MsgspecError, ValueError, TypeError) as error:
             raise UnreadableEntry(f"this snapshot is damaged or needs a newer tiflow: {error}") from error
         _check_known(state.format)
+        state.counters = self.state.counters
         self.state = state
 
     def digest(self) -> str:
@@ -185,7 +190,8 @@ def _mark_state(draft: Draft, _command: MarkState) -> None:
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
 
 
-def _apply_command(state: State, command: AnyCommand, on_archived: Callable[[int, ArchiveChange], None]) -> Reply:
+def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
+    state = machine.state
     state.revision += 1
     draft = Draft(state)
     try:
@@ -205,9 +211,11 @@ def _apply_command(state: State, command: AnyCommand, on_archived: Callable[[int
         for record in draft.records():
             clear_newer_fields(record, state.format)
     for number, change in enumerate(draft.archived, state.archived + 1):
-        on_archived(number, change)
+        machine.on_archived(number, change)
     state.commit(draft)
     state.digest = next_digest(state, draft)
+    for uid in draft.changed_jobs():
+        machine.on_changed(uid)
     return Reply(state.revision, value)
 
 
@@ -246,6 +254,7 @@ HANDLERS: dict[type, Handler] = {
     WriteCheckpoints: write_checkpoints,
     ImportJobs: import_jobs,
     DeleteArchived: delete_archived,
+    UnarchiveJob: unarchive_job,
     StartWorkers: start_workers,
     StopWorkers: stop_workers,
     AskOnce: ask_once,

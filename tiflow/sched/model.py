@@ -33,6 +33,8 @@ QUOTA_MAX = 1_000_000_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 SCHEDULE_KEEP_MAX = 100  #: number of ended runs that a schedule keeps
+#: from this format on, an archived job is complete, keeps its id, and can return to the state
+WHOLE_ARCHIVE_FORMAT = 4
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
 
 
@@ -139,6 +141,9 @@ class Job(Record, frozen=True):
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
     #: repeat: they fence messages, checkpoints and writes to other systems
     removed_attempt: Annotated[int, Since(2)] = 0
+    unarchived: Annotated[bool, Since(4)] = False  #: whether the archive has an older version
+    #: whether it had the checkpoints of `from_uid` when it was archived, for archives that lack the fence
+    has_inherited: Annotated[bool, Since(4)] = False
 
     @property
     def takes_groups(self) -> bool:
@@ -276,6 +281,18 @@ class Project(Record, frozen=True):
     mod_revision: int = 0
 
 
+class ArchivedJob(Record, frozen=True):
+    """A short description of a job in the archive."""
+
+    since: ClassVar[int] = 4
+
+    id: str
+    uid: int
+    state: str
+    submitted_at_ms: Millis = 0
+    ended_at_ms: Millis = 0
+
+
 class Schedule(Record, frozen=True):
     """A job that is started periodically. Its times are wall clock times that the leader computed: the state machine
     does not interpret cron lines or time zones."""
@@ -300,6 +317,7 @@ class Schedule(Record, frozen=True):
     #: sorted periods [start, stop) whose times have had their run. The times between them were missed, and can still
     #: run if the clock returns there. (): unknown, because the schedule is from format 1
     handled_ms: Annotated[tuple[tuple[Millis, Millis], ...], Since(2)] = ()
+    archived_runs: Annotated[tuple[ArchivedJob, ...], Since(4)] = ()  #: those of `runs` that were archived
 
 
 class Deleted(Record, frozen=True):
@@ -375,6 +393,19 @@ class ResultRow(Record, frozen=True):
     rerun: bytes = b""  #: bit set, little endian, of the tasks that run again because their result was lost
     cpu_us: int = 0  #: CPU time of the whole range
     memory_bytes: int = 0  #: highest resident memory of a task
+
+
+class PackedRows(Record, frozen=True):
+    """A block of result rows, see `tiflow.sched.result_table`."""
+
+    since: ClassVar[int] = 4
+
+    uid: int  #: uid of the job
+    block: int
+    count: int  #: number of rows
+    groups: tuple[str, ...]
+    data: bytes  #: msgpack of the rows
+    has_failure: bool = False
 
 
 class Progress(Record, frozen=True):
@@ -516,8 +547,20 @@ class Mark(Record, frozen=True):
     digest: int
 
 
+class Submission(Record, frozen=True):
+    """The newest submission of a client, see `tiflow.sched.submissions`."""
+
+    since: ClassVar[int] = 4
+
+    client: str
+    number: int
+    id: str  #: of the job, as is `uid`
+    uid: int
+    at_ms: Millis  #: log time
+
+
 class Pruned(Record, frozen=True):
-    """A job that left the state for the database so recently that its submission may still be repeated."""
+    """Before format 4: a job that was archived so recently that its submission may still be repeated."""
 
     token: str
     id: str

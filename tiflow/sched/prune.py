@@ -2,25 +2,36 @@
 cluster from the database."""
 
 from collections.abc import Collection
-from heapq import merge
-from itertools import islice
 
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition
+from tiflow.sched.checkpoint_table import CheckpointChange
 from tiflow.sched.commands import PruneJobs, RestoreJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import add_job, with_deadlines
-from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, MASTERS, Job, Pruned, job_state
+from tiflow.sched.model import (
+    JOB_TERMINAL,
+    MASTERS,
+    WHOLE_ARCHIVE_FORMAT,
+    ArchivedJob,
+    Job,
+    Pruned,
+    ResultRow,
+    job_state,
+)
+from tiflow.sched.result_table import ResultTable, RowKey
+from tiflow.sched.schedules import set_archived_run
 from tiflow.sched.state import State
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
-ARCHIVE_ROWS_MAX = 20_000  #: result rows of an archived job
-ARCHIVE_BYTES_MAX = 4 << 20  #: results and errors in these rows
-ARCHIVE_SPECS_BYTES_MAX = 4 << 20  #: specs of added groups in an archived job; others are kept without arguments
-ROWS_PER_JOB = 200  #: a job takes as long to archive as this many result rows
-PRUNE_MAX = 1_000  #: jobs per command
+ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
+#: Jobs per command, which takes about 3 ms. So many result rows, checkpoints or groups take as long as a job.
+PRUNE_MAX, ROWS_PER_JOB, CHECKPOINTS_PER_JOB, GROUPS_PER_JOB = 25, 2_000, 50, 10
+#: Limits of an archived job before WHOLE_ARCHIVE_FORMAT: result rows; their results and errors; specs of added
+#: groups, beyond which they are kept without arguments
+ARCHIVE_ROWS_MAX, ARCHIVE_BYTES_MAX, ARCHIVE_SPECS_BYTES_MAX = 20_000, 4 << 20, 4 << 20
 
 
 def prunable(
@@ -29,31 +40,35 @@ def prunable(
     """Return the command that removes what the database has at revision `persisted`; None: nothing can be removed.
     `without`: uids of jobs that are not completely in the database."""
     jobs: list[tuple[int, int]] = []
-    rows = 0
+    work = 0
     excess = len(state.jobs) - JOBS_KEPT_MAX
+    if state.format >= WHOLE_ARCHIVE_FORMAT:
+        is_large = state.spec_bytes > state.limits.specs_bytes_max // 8
+        excess = max(excess, len(state.finished) - (0 if is_large else ENDED_KEPT_MAX))
     for uid in state.finished:
         job = state.jobs[state.job_ids[uid]]
         kept = wall_ms - job.ended_at_ms < retention_ms and len(jobs) >= excess
         if kept and job.ended_at_ms > wall_ms:  # by a clock that was ahead; it must not hold up later jobs
             continue
-        if kept or job.mod_revision > persisted or len(jobs) == PRUNE_MAX or rows >= ARCHIVE_ROWS_MAX:
+        if kept or job.mod_revision > persisted or work >= PRUNE_MAX:
             break
         if uid not in without:
             jobs.append((uid, job.mod_revision))
-            if state.storage.place == MASTERS:  # `apply` copies them
-                rows += ROWS_PER_JOB + job.result_rows + len(state.checkpoints.of(uid).values)
+            work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB
+            work += len(state.checkpoints.of(uid).values) // CHECKPOINTS_PER_JOB
     events = None if state.storage.place == MASTERS else next(iter(state.events.values()), None)
     gone = next(iter(state.deleted.values()), None)
     idle = (events is None or events.events[-1].revision > persisted) and (
         gone is None or gone.mod_revision > persisted
     )
-    return PruneJobs(persisted, tuple(jobs)) if jobs or not idle else None
+    return PruneJobs(persisted, tuple(jobs)) if jobs or state.unarchiving or not idle else None
 
 
 def prune_jobs(draft: Draft, command: PruneJobs) -> int:
     """Remove jobs that are in the metadata database. Return their number."""
     state = draft.state
     draft.persisted = min(command.persisted, state.revision)
+    draft.unarchiving = ()
     notes, limits = 0, state.limits
     window_ms = limits.submit_window_ms + limits.clock_slack_ms
     for uid, mod_revision in dict(command.jobs).items():
@@ -61,6 +76,10 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
         if job is None or job.mod_revision != mod_revision or mod_revision > draft.persisted:
             continue
         status = job_state(job, state.groups_of(job))
+        if status in JOB_TERMINAL and state.format >= WHOLE_ARCHIVE_FORMAT:
+            set_archived_run(draft, uid, ArchivedJob(job.id, uid, str(status), job.submitted_at_ms, job.ended_at_ms))
+            draft.pruned.append((job, None))
+            continue
         # format 1 compared log time with the wall clock
         recent = (state.wall_ms if state.format > 1 else state.now_ms) - job.submitted_at_ms <= window_ms
         if status not in JOB_TERMINAL or (recent and len(state.pruned) + notes >= limits.pruned_max):
@@ -137,31 +156,35 @@ def _without_arguments(spec: GroupSpec) -> GroupSpec:
 
 
 def archive_of(state: State, job: Job) -> State:
-    """Return a state that contains only this job, for the archive. Result rows and specs of added groups beyond the
-    ARCHIVE limits are omitted. O(rows and chunks of the job)."""
-    archive = State()
-    archive.format, archive.revision = state.format, job.mod_revision  # the same at any time
-    rows: list[list[int]] = []
-    room = ARCHIVE_SPECS_BYTES_MAX
-    for group in state.groups_of(job):
-        key = (job.uid, group.name)
-        rows.append(state.rows_of.get(key, []))
-        if group.spec is not None:
-            room -= group_size(group.spec)
-            group = group if room >= 0 else replace(group, spec=_without_arguments(group.spec))
-        archive.groups[key] = group
-        for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
-            if (ended := state.ended.get((*key, chunk))) is not None:
-                archive.ended[*key, chunk] = ended
-    if (story := state.stories.get(job.uid)) is not None:
-        archive.stories[job.uid] = story
-    # up to the last existing row: no reader waits for the rows of dropped groups
-    archive.jobs[job.id] = replace(job, result_rows=max((numbers[-1] + 1 for numbers in rows if numbers), default=0))
-    size = 0
-    for row in islice(merge(*rows), ARCHIVE_ROWS_MAX):
-        result = state.results[job.uid, row]
-        size += len(result.results) + len(result.error.encode())
-        if size > ARCHIVE_BYTES_MAX:
-            break
-        archive.results[job.uid, row] = result
+    """Return a state that contains only this job, for the archive. O(groups, chunks and blocks of rows)."""
+    archive = state.copy_of(job)
+    if state.format < WHOLE_ARCHIVE_FORMAT:
+        _shorten(archive, job)
+    elif job.uid in state.checkpoints.jobs:
+        archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.jobs[job.uid].fences)))
     return archive
+
+
+def is_whole(archive: State) -> bool:
+    """Whether an archive certainly has all of its job."""
+    (job,) = archive.jobs.values()
+    has_rows = not job.result_rows or (job.uid, job.result_rows - 1) in archive.results
+    return archive.format >= WHOLE_ARCHIVE_FORMAT or (has_rows and job.added_bytes <= ARCHIVE_SPECS_BYTES_MAX)
+
+
+def _shorten(archive: State, job: Job) -> None:
+    """Apply the limits of older releases, which store an archive in a single row."""
+    room = ARCHIVE_SPECS_BYTES_MAX
+    for key, group in archive.groups.items():
+        if group.spec is not None and (room := room - group_size(group.spec)) < 0:
+            archive.groups[key] = replace(group, spec=_without_arguments(group.spec))
+    kept: dict[RowKey, ResultRow] = {}
+    size = stop = 0
+    for number, row in archive.results.between(job.uid, 0, job.result_rows):
+        size += len(row.results) + len(row.error.encode())
+        if size > ARCHIVE_BYTES_MAX or len(kept) == ARCHIVE_ROWS_MAX:
+            stop = job.result_rows
+            break
+        kept[job.uid, number], stop = row, number + 1  # no reader waits for the rows of dropped groups after the last
+    archive.jobs[job.id], archive.results = replace(job, result_rows=stop), ResultTable()
+    archive.results.write(kept)

@@ -162,10 +162,7 @@ def _drop_failed_rows(draft: Draft, job: Job, group: Group) -> Job:
     """Remove failed tasks that run again from the result rows, so that readers see only the newest outcome of a task.
     Return the job, which is not drafted."""
     key, state = (job.uid, group.name), draft.state
-    for number in state.rows_of.get(key, ()):
-        row = state.results[job.uid, number]
-        if row.outcome != "failed":
-            continue
+    for number, row in state.results.of_group(*key, failed_only=True):
         left, tasks = failed_bits(draft.chunk, key, row.start, row.stop), row.stop - row.start
         if left.bit_count() == tasks:
             continue

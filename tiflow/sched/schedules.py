@@ -16,8 +16,8 @@ from tiflow.sched.commands import (
     TriggerSchedule,
 )
 from tiflow.sched.draft import Draft
-from tiflow.sched.jobs import cancel, check_specs, start_job
-from tiflow.sched.model import Job, Pruned, Schedule
+from tiflow.sched.jobs import Submitted, cancel, check_specs, start_job, submit_once
+from tiflow.sched.model import ArchivedJob, Job, Pruned, Schedule
 from tiflow.sched.state import State
 from tiflow.spec.model import JobSpec, Millis
 
@@ -69,7 +69,7 @@ def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
     return schedule
 
 
-def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Job | Pruned:
+def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
     """Start a run of a schedule now. Return its job."""
     state, schedule = draft.state, _find(draft.state, command.name)
     spec = spec_of_run(schedule, command)
@@ -78,7 +78,7 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Job | Pruned:
         raise ResourceExhausted(
             f"schedule {schedule.name} can have at most {state.limits.schedule_runs_max} active runs; cancel some"
         )
-    job = start_job(draft, spec, command.spec_bytes, command.token, command.token_at_ms)
+    job = submit_once(draft, spec, command)
     if isinstance(job, Job) and job.uid == state.revision:
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
     return job
@@ -135,6 +135,21 @@ def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Mil
     return tuple(periods)
 
 
+def runs_of(state: State, schedule: Schedule) -> list[Job | ArchivedJob]:
+    """Return the runs that a schedule keeps, oldest first."""
+    archived = {run.uid: run for run in schedule.archived_runs}
+    return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
+
+
+def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
+    """Record that a job was archived or (None) deleted, if it is a run of a schedule."""
+    if name := draft.state.schedule_of.get(uid):
+        schedule = draft.schedules.get(name) or draft.state.schedules[name]
+        runs = tuple(one for one in schedule.archived_runs if one.uid != uid) + ((run,) if run else ())
+        if runs != schedule.archived_runs:
+            draft.schedules[name] = replace(schedule, archived_runs=runs)
+
+
 def active_runs(state: State, schedule: Schedule) -> list[Job]:
     """Return the runs that have not ended, oldest first."""
     runs = (state.job_of(uid) for uid in schedule.runs)
@@ -180,10 +195,11 @@ def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
     """Return the schedule with the new run, and delete its oldest ended runs. If there is no room for more notes of
     deletions, because the metadata database has not stored the last ones, a later run deletes them."""
     state = draft.state
-    runs = [run for uid in schedule.runs if (run := state.job_of(uid)) is not None]
+    runs = runs_of(state, schedule)
     ended = [run for run in runs if run.ended_at_ms]
     gone = ended[: max(0, len(ended) - schedule.keep)][: max(0, state.limits.deleted_max - len(state.deleted))]
-    draft.deleted_jobs += gone
+    draft.deleted_jobs += [run for run in gone if isinstance(run, Job)]
+    draft.deleted_archived += tuple(run for run in gone if isinstance(run, ArchivedJob))
     kept = [run.uid for run in runs if run not in gone]
     return replace(schedule, runs=(*kept, job.uid))
 

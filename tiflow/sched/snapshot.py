@@ -6,12 +6,15 @@ empty tables are omitted: so an older release can read a snapshot that does not 
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import starmap
 from typing import Annotated, Any, TypeAlias
 
 from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
 
+from tiflow.parts import in_parts
 from tiflow.sched.checkpoint_table import CheckpointChange
+from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     Deleted,
@@ -24,6 +27,7 @@ from tiflow.sched.model import (
     Job,
     JobEvents,
     Mark,
+    PackedRows,
     Placement,
     Project,
     Pruned,
@@ -33,7 +37,9 @@ from tiflow.sched.model import (
     Schedule,
     Storage,
     Story,
+    Submission,
 )
+from tiflow.sched.result_table import BlockKey, Rows, numbered, unpack
 from tiflow.sched.state import State
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record, Since, share_defaults
@@ -63,6 +69,7 @@ class Head(Record, frozen=True):
     digest: int = 0
     marks: tuple[Mark, ...] = ()
     hold: Annotated[Hold | None, Since(3)] = None
+    submissions_from_ms: Annotated[Millis, Since(4)] = 0
 
 
 def encode_state(state: State) -> Iterator[bytes]:
@@ -72,26 +79,33 @@ def encode_state(state: State) -> Iterator[bytes]:
     """
     head = Head(*(getattr(state, name) for name in Head.__struct_fields__))
     share_defaults(head)
+    archived, results = state.archived_jobs, state.results
     tables = [
-        _Frozen("jobs", state.jobs.copy(), _value, _job_size),
-        _Frozen("executors", state.executors.copy(), _value),
-        _Frozen("groups", state.groups.copy(), _value, _group_size),
-        _Frozen("placements", state.placements.copy(), _pack_placement),
-        _Frozen("ended", state.ended.copy(), _pack_ended),
-        *(_Frozen("retries", rows.copy(), _with_key(key)) for key, rows in state.retries.items()),
-        _Frozen("results", state.results.copy(), _pack_result, _result_size),
-        _Frozen("deleted", state.deleted.copy(), _value),
-        _Frozen("drains", state.drains.copy(), _value),
-        _Frozen("failures", state.failures.copy(), _value),
-        _Frozen("projects", state.projects.copy(), _value),
-        _Frozen("schedules", state.schedules.copy(), _value, _schedule_size),
-        _Frozen("events", state.events.copy(), _value),
-        _Frozen("stories", state.stories.copy(), _value, _story_size),
-        _Frozen("pruned", state.pruned.copy(), _value),
+        _Table("jobs", _values(state.jobs), _spec_size),
+        _Table("executors", _values(state.executors)),
+        _Table("groups", _values(state.groups), _spec_size),
+        _Table("placements", map(_pack_placement, _values(state.placements))),
+        _Table("ended", starmap(_pack_ended, _items(state.ended))),
+        *(_Table("retries", _with_key(key, _values(rows))) for key, rows in state.retries.items()),
+        _packed_rows(state),
+        _Table("results", _result_rows(_items(results.plain)), _result_size),
+        _Table("deleted", _values(state.deleted)),
+        _Table("drains", _values(state.drains)),
+        _Table("failures", _values(state.failures)),
+        _Table("projects", _values(state.projects)),
+        _Table("schedules", _values(state.schedules), _schedule_size),
+        _Table("events", _values(state.events)),
+        _Table("stories", _values(state.stories), _story_size),
+        _Table("pruned", _values(state.pruned)),
+        _Table("submissions", _values(state.submissions)),
+        _Table("archived_counts", sorted(archived.counts.items())),
+        _Table("archived_ids", _items(archived.uids)),
+        _Table("archived_lacks_ids", [True] * archived.lacks_ids),
+        _Table("unarchiving", state.unarchiving, lambda _: FRAME_BYTES_MAX),
     ]
     for uid, job in state.checkpoints.jobs.items():
-        tables.append(_Frozen("checkpoints", job.values.copy(), _with_key((uid,)), lambda saved: len(saved.value)))
-        tables.append(_Frozen("fences", {uid: job.fences.copy()}, lambda uid, fences: (uid, fences)))
+        tables.append(_Table("checkpoints", _with_key((uid,), _values(job.values)), lambda row: len(row[1].value)))
+        tables.append(_Table("fences", [(uid, job.fences.copy())]))
     return _frames(head, tables)
 
 
@@ -121,28 +135,33 @@ def decode_state(data: bytes) -> State:
     return state
 
 
-class _Frozen(Struct):
-    """A copy of a table, and the functions that encode its rows."""
+class _Table(Struct):
+    """The rows of a copy of a table, and a function that returns the approximate size of a row if it may be large."""
 
     name: str
-    rows: dict[Any, Any]
-    pack: Callable[[Any, Any], _Row]
-    size: Callable[[Any], int] | None = None
+    rows: Iterable[_Row]
+    size: Callable[[Any], int] = lambda row: 0
 
 
-def _frames(head: Head, tables: list[_Frozen]) -> Iterator[bytes]:
+def _values(table: dict[Any, Any]) -> Iterable[Any]:
+    return _released(list(table.values())) if table else ()  # several times faster than a copy of the dict
+
+
+def _items(table: dict[Any, Any]) -> Iterable[tuple[Any, Any]]:
+    return zip(_released(list(table)), _values(table), strict=True) if table else ()
+
+
+def _released(rows: list[Any]) -> Iterator[Any]:
+    """Yield the rows and remove them, so that outdated ones are not freed all at once."""
+    rows.reverse()
+    while rows:
+        yield rows.pop()
+
+
+def _frames(head: Head, tables: list[_Table]) -> Iterator[bytes]:
     yield _frame("state", [head])
     for table in tables:
-        rows: list[_Row] = []
-        size = 0
-        for key, value in table.rows.items():
-            if table.size is not None:
-                size += table.size(value)
-            if len(rows) >= FRAME_ROWS_MAX or (rows and size > FRAME_BYTES_MAX):
-                yield _frame(table.name, rows)
-                rows, size = [], 0
-            rows.append(table.pack(key, value))
-        if rows:
+        for rows in in_parts(table.rows, table.size, FRAME_BYTES_MAX, FRAME_ROWS_MAX) if table.rows else ():
             yield _frame(table.name, rows)
 
 
@@ -157,11 +176,7 @@ _encode = msgpack.Encoder().encode
 # ---- encoding. Bit sets can be larger than a msgpack integer, so they are written as bytes, by name.
 
 
-def _value(_key: Any, value: Any) -> _Row:
-    return value
-
-
-def _pack_placement(_key: int, value: Placement) -> _Row:
+def _pack_placement(value: Placement) -> _Row:
     return (replace(value, left=0, started=0, revoked=0, blocked=0), _bit_sets(value, _PLACEMENT_SETS))
 
 
@@ -169,12 +184,19 @@ def _pack_ended(key: tuple[int, str, int], value: Ended) -> _Row:
     return (*key, _bit_sets(value, Ended.__struct_fields__))
 
 
-def _pack_result(key: tuple[int, int], value: ResultRow) -> _Row:
-    return (*key, value)
+def _packed_rows(state: State) -> _Table:
+    blocks = _values(state.results.packed)
+    if state.format >= PackedRows.since:
+        return _Table("packed_rows", blocks, lambda packed: len(packed.data))
+    return _Table("results", _result_rows(((one.uid, one.block), unpack(one.data)) for one in blocks), _result_size)
 
 
-def _with_key(key: tuple[int | str, ...]) -> Callable[[Any, Record], _Row]:
-    return lambda _, record: (*key, record)
+def _result_rows(blocks: Iterable[tuple[BlockKey, Rows]]) -> Iterator[_Row]:
+    return ((uid, *row) for (uid, block), rows in blocks for row in numbered(block, rows))
+
+
+def _with_key(key: tuple[int | str, ...], records: Iterable[Record]) -> Iterator[_Row]:
+    return ((*key, record) for record in records)
 
 
 def _bit_sets(record: Record, names: tuple[str, ...]) -> dict[str, bytes]:
@@ -183,24 +205,20 @@ def _bit_sets(record: Record, names: tuple[str, ...]) -> dict[str, bytes]:
     return {name: bits.to_bytes((bits.bit_length() + 7) // 8, "little") for name, bits in sets if bits}
 
 
-def _job_size(job: Job) -> int:
-    return sum(len(block) for group in job.spec.groups for block in group.items)
+def _spec_size(record: Job | Group) -> int:
+    return record.spec_bytes
 
 
 def _schedule_size(schedule: Schedule) -> int:
-    return sum(len(block) for group in schedule.spec.groups for block in group.items)
-
-
-def _group_size(group: Group) -> int:
-    return sum(len(block) for block in group.spec.items) if group.spec else 0
+    return schedule.spec_bytes + 100 * len(schedule.archived_runs)
 
 
 def _story_size(story: Story) -> int:
     return sum(map(len, story.blocks))
 
 
-def _result_size(row: ResultRow) -> int:
-    return len(row.results) + len(row.error)
+def _result_size(row: tuple[int, int, ResultRow]) -> int:
+    return len(row[2].results) + len(row[2].error)
 
 
 _PLACEMENT_SETS = ("left", "started", "revoked", "blocked")
@@ -243,8 +261,20 @@ def _load_retries(state: State, rows: list[Any]) -> None:
 
 
 def _load_results(state: State, rows: list[Any]) -> None:
-    for uid, number, row in convert(rows, list[tuple[int, int, ResultRow]]):
-        state.results[uid, number] = row
+    state.results.write({(uid, number): row for uid, number, row in convert(rows, list[tuple[int, int, ResultRow]])})
+
+
+def _load_packed_rows(state: State, rows: list[Any]) -> None:
+    for packed in convert(rows, list[PackedRows]):
+        state.results.add_packed(packed)
+
+
+def _load_submissions(state: State, rows: list[Any]) -> None:
+    state.submissions.update((record.client, record) for record in convert(rows, list[Submission]))
+
+
+def _load_unarchiving(state: State, rows: list[Any]) -> None:
+    state.unarchiving += convert(rows, tuple[UnarchiveJob, ...])
 
 
 def _load_deleted(state: State, rows: list[Any]) -> None:
@@ -302,6 +332,12 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "ended": _load_ended,
     "retries": _load_retries,
     "results": _load_results,
+    "packed_rows": _load_packed_rows,
+    "submissions": _load_submissions,
+    "unarchiving": _load_unarchiving,
+    "archived_counts": lambda state, rows: state.archived_jobs.counts.update(rows),
+    "archived_ids": lambda state, rows: state.archived_jobs.uids.update(rows),
+    "archived_lacks_ids": lambda state, _: setattr(state.archived_jobs, "lacks_ids", True),
     "deleted": _load_deleted,
     "drains": _load_drains,
     "failures": _load_failures,

@@ -7,20 +7,23 @@ Tables are dicts in order of insertion. This order is part of the state and pres
 the same on every replica. Indexes are not in snapshots; `commit` keeps them up to date.
 """
 
-from bisect import bisect_left, insort
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.sched.archived_jobs import ArchivedJobs
 from tiflow.sched.checkpoint_table import CheckpointTable
+from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     CHUNK_TASKS,
     MASTERS,
+    WHOLE_ARCHIVE_FORMAT,
     Deleted,
     Drain,
     Ended,
@@ -34,17 +37,18 @@ from tiflow.sched.model import (
     Placement,
     Project,
     Pruned,
-    ResultRow,
     Retry,
     Schedule,
     Storage,
     Story,
+    Submission,
     TaskStep,
     group_spec,
     job_state,
 )
+from tiflow.sched.result_table import ResultTable
 from tiflow.sched.story import add_steps, without_steps
-from tiflow.sched.summary import Summary
+from tiflow.sched.summary import Summary, TaskCounters
 from tiflow.spec.model import GroupSpec, Millis
 
 if TYPE_CHECKING:
@@ -52,7 +56,6 @@ if TYPE_CHECKING:
 
 GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
 ChunkKey: TypeAlias = tuple[int, str, int]  #: job uid, group name, number of the chunk
-RowKey: TypeAlias = tuple[int, int]  #: job uid, row
 
 TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
 ALARM_STEP_MS = 16  #: retry times are rounded up to multiples of this, so that the leader wakes up less often
@@ -92,6 +95,10 @@ class State:
         events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
         stories: By job uid, in order of the newest step.
         pruned: By token, in order of pruning.
+        submissions: By client, in order of submission.
+        submissions_from_ms: Log time from which on no submission was dropped.
+        archived_jobs: Counts and ids of the jobs in the archive.
+        unarchiving: The parts so far of a job that returns from the archive.
         persisted: Revision up to which the metadata database is complete.
         storage: Where archived jobs and checkpoints are stored.
         archived: Number of changes to the archive of the masters (`sched.archive`).
@@ -116,7 +123,7 @@ class State:
         self.placements: dict[int, Placement] = {}
         self.ended: dict[ChunkKey, Ended] = {}
         self.retries: dict[GroupKey, dict[int, Retry]] = {}
-        self.results: dict[RowKey, ResultRow] = {}
+        self.results = ResultTable()
         self.executors: dict[str, Executor] = {}
         self.deleted: dict[int, Deleted] = {}
         self.drains: dict[str, Drain] = {}
@@ -126,6 +133,11 @@ class State:
         self.events: dict[int, JobEvents] = {}
         self.stories: dict[int, Story] = {}
         self.pruned: dict[str, Pruned] = {}
+        self.submissions: dict[str, Submission] = {}
+        self.submissions_from_ms: Millis = 0
+        self.archived_jobs = ArchivedJobs()
+        self.unarchiving: tuple[UnarchiveJob, ...] = ()
+        self.counters = TaskCounters()
         self.persisted = 0
         self.storage = Storage()
         self.archived = 0
@@ -192,6 +204,33 @@ class State:
         """Return the revision of the last change to the job or one of its groups."""
         return max(job.mod_revision, *(group.mod_revision for group in self.groups_of(job)), 0)
 
+    def job_counts(self) -> dict[str, int]:
+        """Return the number of jobs, with archived ones, in each state that has any, ordered by its name."""
+        uids, archived = self.summary.uids, self.archived_jobs.counts
+        return {name: len(uids.get(name, ())) + archived.get(name, 0) for name in sorted({*uids, *archived})}
+
+    def copy_of(self, job: Job, from_row: int = 0) -> "State":
+        """Return a state with only the records of one job, which other threads can read. Result rows before
+        `from_row` may be missing. It has only the indexes that `sched.views` needs."""
+        copy, uid = State(), job.uid
+        copy.format, copy.revision = self.format, job.mod_revision
+        copy.jobs[job.id], copy.job_ids[uid] = job, job.id
+        copy.group_names[uid] = self.group_names.get(uid, {}).copy()
+        for name in copy.group_names[uid]:
+            group = copy.groups[uid, name] = self.groups[uid, name]
+            for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+                if (ended := self.ended.get((uid, name, chunk))) is not None:
+                    copy.ended[uid, name, chunk] = ended
+            if (uid, name) in self.retries:
+                copy.retries[uid, name] = self.retries[uid, name].copy()
+        if uid in self.of_job:
+            copy.of_job[uid] = self.of_job[uid].copy()
+            copy.placements = {id: self.placements[id] for id in self.of_job[uid]}
+        if uid in self.stories:
+            copy.stories[uid] = self.stories[uid]
+        copy.results = self.results.copy_of(uid, copy.group_names[uid], from_row)
+        return copy
+
     def changed_since(self, revision: int, limit: int) -> list[Job | Deleted]:
         """Return the jobs that were written or deleted after `revision`, in order of `mod_revision`.
 
@@ -212,9 +251,13 @@ class State:
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
         self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
-        self.hold = draft.hold
+        self.hold, self.unarchiving = draft.hold, draft.unarchiving
         self.next_placement = draft.next_placement
+        if draft.submission is not None:
+            self._write_submission(draft.submission)
         for job in draft.jobs.values():
+            if job.unarchived and job.uid not in self.job_ids:
+                self._write_unarchived(draft, job)
             self._write_job(replace(job, mod_revision=revision))
         for key in draft.closed:
             self.retries.pop(key, None)
@@ -228,9 +271,10 @@ class State:
             self._write_group(key, replace(group, mod_revision=revision))
         self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
         self.ended.update(draft.ended)
-        self._write_results(draft.results)
-        for key in draft.dropped:
-            self._drop_group(key)
+        if draft.results:
+            self.results.write(draft.results)
+        for uid in dict(draft.dropped):
+            self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
         for job in draft.jobs.values():  # a job is written whenever its state changes
             self._index_state(job)
         for executor in draft.executors.values():
@@ -256,7 +300,10 @@ class State:
             self._write_steps(draft.steps)
         for job in draft.deleted_jobs:
             self._remove_job(job)
-            self._note_deletion(job)
+            self._note_deletion(job.id, job.uid)
+        for archived in draft.deleted_archived:
+            self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+            self._note_deletion(archived.id, archived.uid)
         self.storage, self.files_from = draft.storage, draft.files_from
         self.archived += len(draft.archived)
         for change in draft.checkpoints:
@@ -264,6 +311,19 @@ class State:
         if draft.persisted or draft.restored_from:
             self._write_persisted(draft)
         self._drop_passed_times()
+
+    def _write_submission(self, submission: Submission) -> None:
+        self.submissions.pop(submission.client, None)  # moves it to the end
+        self.submissions[submission.client] = submission
+        if len(self.submissions) > self.limits.clients_max:
+            self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
+
+    def _write_unarchived(self, draft: "Draft", job: Job) -> None:
+        self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
+        for packed in draft.packed:
+            self.results.add_packed(packed)
+        if draft.story is not None:
+            self._write_story(draft.story)
 
     def _write_job(self, job: Job) -> None:
         old = self.jobs.pop(job.id, None)  # moves it to the end
@@ -280,7 +340,7 @@ class State:
             self.framework.pop(job.uid, None)
         elif job.spec.framework and job.uid not in self.framework:  # it is new, or runs again
             self.framework[job.uid] = None
-            for uid in [uid for uid in self.framework if uid > job.uid]:
+            for uid in [uid for uid in self.framework if uid > job.uid] if job.uid < self.revision else ():
                 self.framework[uid] = self.framework.pop(uid)  # moves it to the end
         for at_ms in _deadlines(job):
             if old is None or at_ms not in _deadlines(old):
@@ -289,6 +349,8 @@ class State:
     def _index_state(self, job: Job) -> None:
         groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
         self.summary.set_job(job.uid, job_state(job, groups))
+        if job.spec.client_ttl_ms:
+            self.with_client[job.uid] = None
 
     def _add_spec(self, job: Job) -> None:
         self.spec_bytes += job.spec_bytes + job.added_bytes
@@ -299,13 +361,11 @@ class State:
         if old is None:
             self._index_group(key, group)
         else:
-            self.summary.count_group(group, 1)
-            self.summary.count_group(old, -1)
+            self.counters.count(old, group)
         self._update_usage(group, old)
         self._update_queue(group)
 
     def _index_group(self, key: GroupKey, group: Group) -> None:
-        self.summary.count_group(group, 1)
         self.group_names.setdefault(group.uid, {})[group.name] = None
         if _constrained(self.spec_of(group)):
             self.constrained[key] = None
@@ -340,9 +400,12 @@ class State:
         self.spec_bytes += (schedule.spec_bytes if schedule else 0) - (old.spec_bytes if old else 0)
         if old is not None and (time := _fire_time(old)) is not None:
             del self.fires[bisect_left(self.fires, time)]
+        for uid in old.runs if old else ():
+            self.schedule_of.pop(uid, None)
         if schedule is None:
             del self.schedules[name]
             return
+        self.schedule_of.update(dict.fromkeys(schedule.runs, name))
         self.schedules[name] = schedule
         if (time := _fire_time(schedule)) is not None:
             insort(self.fires, time)
@@ -371,20 +434,6 @@ class State:
         old = self.stories.pop(story.uid, None)  # moves it to the end
         self.stories[story.uid] = story
         self.story_chars += story.chars - (old.chars if old else 0)
-
-    def _write_results(self, rows: "dict[RowKey, ResultRow | None]") -> None:
-        changed: dict[GroupKey, None] = {}
-        for key, row in rows.items():
-            if row is None:
-                changed[key[0], self.results.pop(key).group] = None
-                continue
-            if key not in self.results:
-                self.rows_of.setdefault((key[0], row.group), []).append(key[1])
-            self.results[key] = row
-        for group in changed:
-            self.rows_of[group] = [number for number in self.rows_of[group] if (group[0], number) in self.results]
-            if not self.rows_of[group]:
-                del self.rows_of[group]
 
     def _write_placement(self, id: int, placement: Placement | None) -> None:
         old = self.placements.get(id)
@@ -516,23 +565,21 @@ class State:
                 if not projects:
                     del self.queues[spec.priority]
 
-    def _drop_group(self, key: GroupKey) -> None:
-        """Delete an ended group and its rows."""
-        group = self.groups.pop(key)
-        self.summary.count_group(group, -1)
-        self.constrained.pop(key, None)
-        names = self.group_names[group.uid]
-        del names[group.name]
-        if not names:
-            del self.group_names[group.uid]
-        for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
-            self.ended.pop((*key, chunk), None)
-        for row in self.rows_of.pop(key, ()):
-            del self.results[group.uid, row]
+    def _drop_groups(self, uid: int, names: list[str]) -> None:
+        """Delete ended groups of a job, and their rows."""
+        self.results.drop(uid, names)
+        for name in names:
+            group = self.groups.pop((uid, name))
+            self.constrained.pop((uid, name), None)
+            del self.group_names[uid][name]
+            if not self.group_names[uid]:
+                del self.group_names[uid]
+            for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+                self.ended.pop((uid, name, chunk), None)
 
     def _remove_job(self, job: Job) -> None:
-        for group in self.groups_of(job):
-            self._drop_group((job.uid, group.name))
+        self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
+        self.with_client.pop(job.uid, None)
         known = self.jobs[job.id]
         self.spec_bytes -= known.spec_bytes + known.added_bytes
         del self.jobs[job.id], self.job_ids[job.uid]
@@ -542,8 +589,8 @@ class State:
         if (story := self.stories.pop(job.uid, None)) is not None:
             self.story_chars -= story.chars
 
-    def _note_deletion(self, job: Job) -> None:
-        self.deleted[job.uid] = Deleted(job.id, job.uid, self.revision)
+    def _note_deletion(self, job_id: str, uid: int) -> None:
+        self.deleted[uid] = Deleted(job_id, uid, self.revision)
         if len(self.deleted) > self.limits.deleted_max:
             del self.deleted[next(iter(self.deleted))]
 
@@ -552,37 +599,29 @@ class State:
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
         for job, note in draft.pruned:
+            if self.format >= WHOLE_ARCHIVE_FORMAT:
+                self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
             if note is not None:
                 self.pruned[note.token] = note
-        for _ in range(0 if self.storage.place == MASTERS else TRIM_MAX):  # there, events leave with their job
-            oldest = next(iter(self.events.values()), None)
-            if oldest is None or oldest.events[-1].revision > self.persisted:
-                break
-            del self.events[oldest.uid]
-        for _ in range(TRIM_MAX):
-            gone = next(iter(self.deleted.values()), None)
-            if gone is None or gone.mod_revision > self.persisted:
-                break
-            del self.deleted[gone.uid]
-        for _ in range(TRIM_MAX):
-            note = next(iter(self.pruned.values()), None)
-            if note is None or self.now_ms - note.pruned_at_ms <= self.limits.submit_window_ms:
-                break
-            del self.pruned[note.token]
+        if self.storage.place != MASTERS:  # there, events leave with their job
+            _trim(self.events, lambda record: record.events[-1].revision <= self.persisted)
+        _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
+        _trim(self.pruned, lambda note: self.now_ms - note.pruned_at_ms > self.limits.submit_window_ms)
 
     # ---- indexes
 
     def _clear_indexes(self) -> None:
         # no index contains empty collections or zeros
-        self.job_ids: dict[int, str] = {}  #: job id by uid, in order of submission
+        self.job_ids: dict[int, str] = {}  #: job id by uid, in any order
         self.summary = Summary()
         self.spec_bytes = 0  #: size of the specs of all jobs, of groups that were added to them, and of schedules
         self.story_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
-        self.rows_of: dict[GroupKey, list[int]] = {}  #: numbers of the result rows of a group, ascending
+        self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
+        self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
         self.finished: dict[int, None] = {}  #: uids of ended jobs, in order of their end
         self.framework: dict[int, None] = {}  #: uids of framework jobs that have not ended, in order of submission
         self.names: dict[str, str] = {}  #: uid of the alive executor with this name
@@ -611,8 +650,7 @@ class State:
         self.job_ids = dict(sorted((job.uid, job.id) for job in self.jobs.values()))
         for key, group in self.groups.items():
             self._index_group(key, group)
-        for (uid, row), result in self.results.items():
-            self.rows_of.setdefault((uid, result.group), []).append(row)
+        self.schedule_of = {uid: name for name, one in self.schedules.items() for uid in one.runs}
         self.finished = {job.uid: None for job in self.jobs.values() if job.ended_at_ms}
         in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
         self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
@@ -652,17 +690,19 @@ _Changed = TypeVar("_Changed", Job, Deleted)
 
 
 def _newer(table: "dict[Any, _Changed]", revision: int, limit: int) -> "list[_Changed]":
-    """Return the `limit` oldest records after `revision`, and others with the same revision as the last of them. This
-    is a plain loop for speed: after an outage each batch may have to skip a hundred thousand records."""
-    newer = []  # newest first
-    for record in reversed(table.values()):
-        if record.mod_revision <= revision:
-            break
-        newer.append(record)
-    start = max(0, len(newer) - limit)
-    while 0 < start < len(newer) and newer[start - 1].mod_revision == newer[start].mod_revision:
-        start -= 1
-    return newer[start:]
+    """Return the `limit` oldest records after `revision`, and others with the same revision as the last of them."""
+    records = list(islice(reversed(table.values()), limit + 1))[::-1]
+    if records and records[0].mod_revision > revision:  # after an outage: copying is much faster than a loop
+        records = list(table.values())
+    start = bisect_right(records, revision, key=_mod_revision)
+    first = records[start : start + limit]
+    return records[start : bisect_right(records, first[-1].mod_revision, key=_mod_revision)] if first else []
+
+
+def _trim(table: dict[_Key, Any], is_old: Callable[[Any], bool]) -> None:
+    """Delete old records from the beginning of a table."""
+    for key, _ in list(takewhile(lambda item: is_old(item[1]), islice(table.items(), TRIM_MAX))):
+        del table[key]
 
 
 def _mod_revision(record: Job | Deleted) -> int:

@@ -9,20 +9,10 @@ from tiflow.sched.model import Group, JobState
 
 
 class Summary(Struct):
-    """The jobs by state, and sums over their groups. Only `State` writes to it."""
+    """The jobs by state. Only `State` writes to it."""
 
     states: dict[int, str] = {}  #: by job uid
     uids: dict[str, list[int]] = {}  #: by state, ascending; no list is empty
-    succeeded: int = 0
-    failed: int = 0
-    canceled: int = 0
-    skipped: int = 0
-    cpu_us: int = 0
-    memory_peaks: dict[int, int] = {}  #: number of groups by their peak memory in bytes
-
-    def job_counts(self) -> dict[str, int]:
-        """Return the number of jobs in each state that has any, ordered by its name."""
-        return {state: len(self.uids[state]) for state in sorted(self.uids)}
 
     def newest(self, limit: int, state: str = "", before_uid: int = 0) -> list[int]:
         """Return the highest `limit` uids in descending order. `state` "" and `before_uid` 0 match all jobs."""
@@ -48,14 +38,22 @@ class Summary(Struct):
             self.states[uid] = name = state.value  # the garbage collector skips a dict of plain strings
             insort(self.uids.setdefault(name, []), uid)
 
-    def count_group(self, group: Group, times: int) -> None:
-        """Add a group to the sums (`times` 1), or subtract it (-1)."""
-        self.succeeded += times * group.succeeded
-        self.failed += times * group.failed
-        self.canceled += times * group.canceled
-        self.skipped += times * group.skipped
-        self.cpu_us += times * group.cpu_us
-        if count := self.memory_peaks.get(group.memory_bytes, 0) + times:
-            self.memory_peaks[group.memory_bytes] = count
-        else:
-            del self.memory_peaks[group.memory_bytes]
+
+class TaskCounters(Struct):
+    """Counts what this process has applied, for metrics. No value ever falls. It is not a part of the state."""
+
+    succeeded: int = 0
+    failed: int = 0
+    canceled: int = 0
+    skipped: int = 0
+    cpu_us: int = 0
+    memory_peak_bytes: int = 0
+
+    def count(self, old: Group, new: Group) -> None:
+        """Count the tasks that have ended between two versions of a group."""
+        self.succeeded += max(0, new.succeeded - old.succeeded)
+        self.failed += max(0, new.failed - old.failed)
+        self.canceled += max(0, new.canceled - old.canceled)
+        self.skipped += max(0, new.skipped - old.skipped)
+        self.cpu_us += max(0, new.cpu_us - old.cpu_us)
+        self.memory_peak_bytes = max(self.memory_peak_bytes, new.memory_bytes)

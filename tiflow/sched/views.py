@@ -1,7 +1,8 @@
 """Read-only views of jobs for the API and the command line."""
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 
 from msgspec import Struct
 
@@ -59,20 +60,32 @@ def task_state(state: State, job: Job, group: str, index: int) -> tuple[TaskStat
             f"task {index} of group {group} of job {job.id} not found; the group has {row.count} tasks, "
             "numbered from 0"
         )
-    chunk, bit = index // CHUNK_TASKS, 1 << (index % CHUNK_TASKS)
-    ended = state.ended.get((job.uid, group, chunk), Ended())
-    if ended.succeeded & bit:
-        return TaskState.SUCCEEDED, 0, None
-    if ended.failed & bit:
-        return TaskState.FAILED, 0, None
-    if ended.revoked & bit:
-        return TaskState.CANCELED, 0, None
-    for tasks in (*_running(state, row), *_retries(state, row)):
-        if tasks.start <= index < tasks.stop:
-            return tasks.state, tasks.attempt, tasks.executor
-    if row.was_skipped:
-        return TaskState.SKIPPED, 0, None
-    return (TaskState.CANCELED, 0, None) if row.closed else (TaskState.WAITING, 1, None)
+    (found,) = task_states(state, row, index, index + 1)
+    return found.state, found.attempt, found.executor
+
+
+def task_states(state: State, group: Group, start: int, stop: int) -> Iterator[Tasks]:
+    """Yield each of the tasks [start, stop) of a group. O(these, and the placements and retries of the job)."""
+    active = {
+        index: tasks
+        for tasks in chain(_running(state, group), _retries(state, group))
+        for index in range(max(start, tasks.start), min(stop, tasks.stop))
+    }
+    rest = TaskState.SKIPPED if group.was_skipped else TaskState.CANCELED if group.closed else TaskState.WAITING
+    for index in range(start, stop):
+        task = partial(Tasks, group.name, index, index + 1)
+        ended = state.ended.get((group.uid, group.name, index // CHUNK_TASKS), Ended())
+        bit = 1 << (index % CHUNK_TASKS)
+        if ended.succeeded & bit:
+            yield task(TaskState.SUCCEEDED)
+        elif ended.failed & bit:
+            yield task(TaskState.FAILED)
+        elif ended.revoked & bit:
+            yield task(TaskState.CANCELED)
+        elif (tasks := active.get(index)) is not None:
+            yield task(tasks.state, tasks.attempt, tasks.executor)
+        else:
+            yield task(rest, int(rest is TaskState.WAITING))
 
 
 def tasks(state: State, job: Job, limit: int) -> list[Tasks]:
@@ -87,8 +100,7 @@ def results(state: State, uid: int, from_row: int, limit: int) -> list[tuple[int
     job = state.job_of(uid)
     if job is None:
         return []
-    found = ((row, state.results.get((uid, row))) for row in range(max(0, from_row), job.result_rows))
-    return list(islice(((row, result) for row, result in found if result is not None), limit))
+    return list(islice(state.results.between(uid, max(0, from_row), job.result_rows), limit))
 
 
 def newest_rows(state: State, job: Job, wanted: Mapping[tuple[str, int], None]) -> dict[tuple[str, int], ResultRow]:

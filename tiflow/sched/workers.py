@@ -92,8 +92,7 @@ def _indexes(bits: int, start: int) -> Iterator[int]:
 def _rows(state: State, group: Group) -> dict[int, ResultRow]:
     """Return the newest result row of each task."""
     found: dict[int, ResultRow] = {}
-    for number in state.rows_of.get((group.uid, group.name), ()):
-        row = state.results[group.uid, number]
+    for _, row in state.results.of_group(group.uid, group.name):
         found |= dict.fromkeys(range(row.start, row.stop), row)
     return found
 

@@ -135,3 +135,11 @@ def _if_valid(default: Any, rules: tuple[Rule, ...]) -> Any:
 
 _TEXT = _Text()
 _TEXTS = (str, tuple[str, ...], dict[str, str])
+
+
+def is_generated_id(job_id: str) -> bool:
+    """Whether a job id has the form of those that clients generate (`ids.new_id`)."""
+    return _GENERATED_ID.fullmatch(job_id) is not None
+
+
+_GENERATED_ID = re.compile("j-[01][0-9a-hjkmnp-tv-z]{11}")

@@ -74,19 +74,19 @@ class MasterMetrics(Collector):
             lag.add_metric([peer.name], peer.lag)
             yield lag
         jobs = GaugeMetricFamily("tiflow_jobs", "Jobs by state", labels=["state"])
-        for name, count in state.summary.job_counts().items():
+        for name, count in state.job_counts().items():
             jobs.add_metric([name], count)
         yield jobs
         running = sum(state.tasks_running.values())
         yield GaugeMetricFamily("tiflow_tasks_running", "Tasks placed or running", running)
-        ended = CounterMetricFamily("tiflow_tasks_ended", "Ended tasks of jobs in the state", labels=["outcome"])
+        ended = CounterMetricFamily("tiflow_tasks_ended", "Tasks that have ended", labels=["outcome"])
         for outcome in ("succeeded", "failed", "canceled", "skipped"):
-            ended.add_metric([outcome], getattr(state.summary, outcome))
+            ended.add_metric([outcome], getattr(state.counters, outcome))
         yield ended
-        cpu_s = state.summary.cpu_us / 1e6
+        cpu_s = state.counters.cpu_us / 1e6
         yield CounterMetricFamily("tiflow_tasks_cpu_seconds", "CPU time of ended attempts", cpu_s)
         memory = GaugeMetricFamily("tiflow_tasks_memory_peak_bytes", "Peak memory of an ended attempt")
-        memory.add_metric([], max(state.summary.memory_peaks, default=0))
+        memory.add_metric([], state.counters.memory_peak_bytes)
         yield memory
         executors = GaugeMetricFamily("tiflow_executors", "Executors by state", labels=["state"])
         alive = sum(executor.alive for executor in state.executors.values())

@@ -87,7 +87,7 @@ class ReplicatedCheckpoints:
 
     async def inherit(self, job: Job, wait_s: float) -> None:
         """Copy the checkpoints of the job that this one continues, unless that was done before."""
-        if not job.from_uid or COPIED in self._machine.state.checkpoints.of(job.uid).fences:
+        if not job.from_uid or job.has_inherited or COPIED in self._machine.state.checkpoints.of(job.uid).fences:
             return
         saved = tuple((await self._saved(job.from_uid)).values())
         if not await self._exists(job.from_uid):

@@ -112,7 +112,11 @@ class Move:
         until, revision = self._machine.state.archived, self._machine.state.revision
         while self._position < until:
             page = await self._copy.read(partial(ArchiveFile.read, after=self._position, until=until))
-            await asyncio.to_thread(target.write, [record for _, record in page.changes])
+            in_state = self._machine.state.job_ids  # of a job that was unarchived, only the events are current
+            records = [
+                JobRecord(one.uid, events=one.events) if one.uid in in_state else one for _, one in page.changes
+            ]
+            await asyncio.to_thread(target.write, records)
             self._position = page.to
             self.jobs += sum(record.job is not None for _, record in page.changes)
         source = StateSource(self._machine, self._raft.cluster_id)

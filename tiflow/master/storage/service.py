@@ -127,7 +127,7 @@ class StorageService:
         shared, retention_ms = (machine, proposer, self._clock), self._config.metadata.retention_ms
         if location == MASTERS:
             checkpoints = ReplicatedCheckpoints(machine, proposer, self._raft.barrier, self._copy, self._values, term)
-            self.archive = MastersArchive(self._copy, checkpoints, *shared, retention_ms=retention_ms)
+            self.archive = MastersArchive(self._copy, checkpoints, *shared, term=term, retention_ms=retention_ms)
             if self._config.metadata.url:
                 log.warning("metadata_url_ignored", reason=IGNORED_URL)
         else:

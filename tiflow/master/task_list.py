@@ -1,0 +1,99 @@
+"""Pages of the list of tasks of a job."""
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.master.job_list import LIST_MAX
+from tiflow.master.offload import offload
+from tiflow.master.views import check_task
+from tiflow.rpc import api
+from tiflow.sched.dependencies import why_not
+from tiflow.sched.model import Job, Story, TaskState, group_spec
+from tiflow.sched.state import State
+from tiflow.sched.story import last_steps
+from tiflow.sched.views import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
+from tiflow.spec.counting import has_more_values
+from tiflow.spec.items import item_text, items_slice
+from tiflow.spec.model import Command, GroupSpec, Python
+from tiflow.spec.views import TaskInfo
+
+ITEM_CHARS = 200  #: shown of an item
+TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
+
+
+async def list_tasks(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
+    """Return a page. A thread computes it from a copy of the job. Raises InvalidArgument, NotFound."""
+    copy = state.copy_of(job, from_row=max(0, job.result_rows - ROWS_SEARCHED_MAX))
+    copy.executors = state.executors.copy() if copy.placements else {}
+    return await offload(lambda: _page(copy, job, request))
+
+
+def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
+    groups = state.groups_of(job)
+    reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
+    group = request.group or (groups[0].name if len(groups) == 1 else "")
+    if request.start and not group:
+        names = ", ".join(one.name for one in groups[:20])
+        raise InvalidArgument(f"start = {request.start}: needs a group; job {job.id} has {names}")
+    found = task_ranges(state, job, group, request.start, min(request.limit or 100, LIST_MAX))
+    specs = {row.name: group_spec(job, row) for row in groups}
+    ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
+    rows = newest_rows(state, job, ended)
+    steps = last_steps(state.stories.get(job.uid) or Story(job.uid), ended)
+    page = []
+    for ranges in found:
+        items = item_texts(specs[ranges.group], ranges.start, ranges.stop)
+        executor = state.executors.get(ranges.executor or "")
+        for index in range(ranges.start, ranges.stop):
+            key = (ranges.group, index)
+            step, row = steps.get(key), rows.get(key)
+            if row is not None and not (row.cpu_us or row.memory_bytes):
+                row = None  # there are no measurements
+            reason = reasons.get(ranges.group, "")
+            page.append(
+                TaskInfo(
+                    group=ranges.group,
+                    index=index,
+                    state=ranges.state,
+                    attempt=step.attempt if step is not None else ranges.attempt,
+                    executor=step.executor if step is not None else executor.name if executor else "",
+                    address=executor.address if executor else "",
+                    reason=reason or (step.reason if step is not None else ""),
+                    cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
+                    memory_bytes=None if row is None else row.memory_bytes or None,
+                    item=items[index - ranges.start] if items else "",
+                )
+            )
+    return page
+
+
+def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> list[Tasks]:
+    """Return tasks of one group from `start` on, in order. Without a group, return running tasks of the whole job and
+    tasks that wait for a retry first, group by group."""
+    if not group:
+        found: list[Tasks] = []
+        for item in tasks(state, job, limit):
+            stop = min(item.stop, item.start + limit)
+            found.append(replace(item, stop=stop))
+            limit -= stop - item.start
+            if limit <= 0:
+                break
+        return found
+    check_task(state, job, group, start)
+    count = state.groups[job.uid, group].count
+    return list(task_states(state, state.groups[job.uid, group], start, min(count, start + limit)))
+
+
+def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
+    """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
+    if not spec.items or not isinstance(spec.work, Command | Python):
+        return []
+    return [_item_text(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
+
+
+def _item_text(item: Raw) -> str:
+    try:
+        return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
+    except ValueError:
+        return ""  # a pickle
