@@ -112,6 +112,10 @@ bench: engine  ## Measure a cluster of real processes: latency and throughput; B
 bench-failover: engine  ## Measure how long a killed leader or executor delays tasks
 	$(PY) -m tests.bench.bench_cluster
 
+.PHONY: bench-scale
+bench-scale: engine  ## Measure masters with up to a million jobs and 1,000 executors; BENCH_ARGS=100000x10 is one row
+	$(PY) -m tests.bench.scale $(BENCH_ARGS)
+
 .PHONY: bench-peers
 bench-peers: engine  ## Compare with Gearman, Ray, Dask, Celery and Dramatiq; installs them in .tools (BENCH_ARGS)
 	$(PY) -m tests.bench.peers $(BENCH_ARGS)

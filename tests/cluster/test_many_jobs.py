@@ -1,45 +1,136 @@
-"""Lists, status and metrics do not block the event loop of a master whose state is full of jobs."""
+"""No request blocks the event loop of a master whose state is full of jobs. `pytest -s` shows the times."""
 
+import time
+from collections import defaultdict
 from collections.abc import Callable
+from itertools import islice
+from typing import Any
 from urllib.request import ProxyHandler, build_opener
+from uuid import uuid4
 
-from tests.cluster.many_jobs import COPIES
+from msgspec.structs import replace
+
+from tests.cluster.many_jobs import COPIES, ROWS
 from tests.hostile import probe
+from tiflow.rpc import api
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Selector
 
-STEP_S_MAX = 0.025  #: CPU time, with a margin for slow machines; one pass over all jobs takes ten times as long
+STEP_S_MAX = 0.025  #: CPU time: 10 ms with a margin for slow machines; one pass over all jobs takes 250 ms
 PATCH = """
 from tests.cluster import many_jobs; many_jobs.install()
-from tests.hostile import probe; probe.install("step")
+from tests.hostile import probe; probe.install("step", 0.001)
 """
+#: these need other masters or a running job master, and read no job but its own
+NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
+NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
+
+Ask = Callable[[api.Request[Any]], Any]
 
 
-def test_reads_take_short_steps(new_cluster):
-    cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config={"keepalive-ttl": "60s"})
+def test_each_request_takes_short_steps(new_cluster):
+    config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
+    cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
     client = cluster.client(timeout_s=120)
     client.run_command(["false"], id="failed", retries_max=0).wait()
-    client.run_command(["true"], id="original").wait()
-    fill = client.run_command(["true"], id="fill", selectors=["nowhere"])
+    client.run_command(["true"], id="ended").wait()
+    client.submit(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
+    for id in ("waiting", "fill"):
+        client.submit(JobSpec(id, (NOWHERE,)))
+    steps_s: dict[str, list[float]] = defaultdict(lambda: [0.0] * 3)
 
-    def ids(**options: object) -> list[str]:
-        return [job.id for job in client.list(**options)]
-
-    def metrics() -> set[str]:
-        with build_opener(ProxyHandler({})).open(f"http://{cluster.http_addresses['m1']}/metrics") as answer:
-            return set(answer.read().decode().splitlines())
-
-    def longest_step_s(read: Callable[[], object], expected: object) -> float:
+    def measured(name: str, work: Callable[[], Any]) -> Any:
         probe.take(cluster.directory / "step")
-        assert read() == expected
-        client.get("fill")  # the probe records a step in the next one
-        return probe.take(cluster.directory / "step")
+        reply = work()
+        client.get("failed")  # the probe records a step in the next one
+        steps_s[name][round] = max(steps_s[name][round], probe.take(cluster.directory / "step"))
+        return reply
 
-    lines = {f'tiflow_jobs{{state="Finished"}} {COPIES + 1}.0', 'tiflow_tasks_ended_total{outcome="failed"} 1.0'}
-    reads = {
-        "first page": (lambda: ids(limit=1_000), [f"copy-{COPIES - back}" for back in range(1, 1_001)]),
-        "last page": (lambda: ids(before_uid=fill.uid + 2), ["copy-0", "fill", "original", "failed"]),
-        "by state": (lambda: ids(state="failed"), ["failed"]),
-        "status": (lambda: client.cluster_status().jobs, {"Created": 1, "Failed": 1, "Finished": COPIES + 1}),
-        "metrics": (lambda: metrics() & lines, lines),
-    }
-    steps_s = {name: min(longest_step_s(*read) for _ in range(3)) for name, read in reads.items()}
-    assert max(steps_s.values()) < STEP_S_MAX, steps_s
+    def ask(request: api.Request[Any]) -> Any:
+        if request.streams:
+            return measured(type(request).__name__, lambda: list(islice(client._masters.stream(lambda: request), 30)))
+        return measured(type(request).__name__, lambda: client._masters.call(request))
+
+    def metrics() -> str:
+        with build_opener(ProxyHandler({})).open(f"http://{cluster.http_addresses['m1']}/metrics") as answer:
+            return answer.read().decode()
+
+    for round in range(3):  # noqa: B007  `measured` uses it
+        assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)
+        for requests in (read, change_jobs, use_pool, use_long_running_job, use_schedule, manage):
+            requests(ask)
+        measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
+
+    assert api.METHODS.keys() - steps_s.keys() == NOT_SENT
+    for name, times_s in sorted(steps_s.items(), key=lambda item: min(item[1])):
+        print(f"{name:20}", *(f"{step_s * 1_000:5.1f} ms" for step_s in times_s))
+    assert {name: times_s for name, times_s in steps_s.items() if min(times_s) > STEP_S_MAX} == {}
+
+
+def token() -> tuple[str, int]:
+    return uuid4().hex, int(time.time() * 1_000)
+
+
+def read(ask: Ask) -> None:
+    def ids(**fields: Any) -> list[str]:
+        return [job.id for job in ask(api.ListJobs(**fields)).jobs]
+
+    assert ids(limit=1_000, state="created") == [f"waiting-{COPIES - back}" for back in range(1, 1_001)]
+    assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
+    assert ids(state="failed") == ["failed"]
+    assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
+    for id in ("large", f"waiting-{COPIES - 1}"):
+        for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory):
+            ask(kind(id))
+        ask(api.ListTasks(id, limit=1_000))
+    assert ask(api.WatchJob("large"))[-1].rows
+
+
+def change_jobs(ask: Ask) -> None:
+    ask(api.SubmitJob(JobSpec("new", (NOWHERE,)), *token()))
+    for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
+        ask(kind("new"))
+    ask(api.RerunLost("large", ask(api.RetryJob("large", token()[0])).uid, 0, 0, others_from=0))
+    ask(api.CancelJob("large"))
+
+
+def use_pool(ask: Ask) -> None:
+    uid = ask(api.SubmitJob(JobSpec("pool", (), open=True, client_ttl_ms=60_000), *token())).uid
+    ask(api.AddGroup(uid, 1, NOWHERE))
+    ask(api.RenewClient(uid))
+    ask(api.CancelTasks(uid, "main", 0, 1))
+    ask(api.CloseGroups(uid))
+    ask(api.DeleteJob("pool"))
+
+
+def use_long_running_job(ask: Ask) -> None:
+    master = replace(NOWHERE, name="master", work=Framework("fake", "", b"\x80"))
+    spec, holder = JobSpec("long", (master,), open=True), api.Holder("long", attempt=1)
+    ask(api.SubmitJob(spec, *token()))
+    ask(api.PutCheckpoint(holder, "key", b"value"))
+    for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):
+        ask(kind(holder, "key"))
+    ask(api.UpdateJob(replace(spec, groups=(replace(master, grace_ms=7),))))
+    ask(api.RestartJob("long", token()[0]))
+    ask(api.CancelJob("long"))
+    ask(api.ContinueJob(replace(spec, id="next"), "long", *token()))
+    for request in (api.CancelJob("next"), api.DeleteJob("next"), api.DeleteJob("long")):
+        ask(request)
+
+
+def use_schedule(ask: Ask) -> None:
+    ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", 1, token()[0]))
+    run = ask(api.TriggerSchedule("s", *token())).id
+    ask(api.ListSchedules())
+    for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
+        ask(kind("s"))
+    ask(api.CancelJob(run))
+    ask(api.DeleteJob(run))
+
+
+def manage(ask: Ask) -> None:
+    for kind in (api.ListProjects, api.ListExecutors, api.GetResultStore, api.RaftStatus, api.FinalizeUpgrade):
+        ask(kind())
+    for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):
+        ask(request)
+    for request in (api.HoldCluster(1_000), api.MoveMetadata("masters"), api.BackupCluster(), api.RaftSnapshot()):
+        ask(request)

@@ -1,93 +1,107 @@
-"""Jobs that were moved from the masters to the database can be used as before."""
+"""Archived jobs can be used as before, on the masters and in a database."""
 
-import urllib.request
+import os
+import time
 from collections.abc import Callable
+from signal import SIGTERM
+from typing import Any
+from urllib.request import urlopen
 from uuid import uuid4
 
 import pytest
 
 from tests.cluster.harness import Cluster, eventually
-from tests.mysql import Server
 from tiflow.client.client import Client
-from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.errors import AlreadyExists, NotFound
 from tiflow.rpc import api
-from tiflow.rpc.callers import own_name
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
+#: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
+PATCH = """
+import os, msgspec, tiflow.master.archive as archive, tiflow.master.leader as leader
+import tiflow.meta.records as records, tiflow.sched.prune as prune
+due = archive.Archive._due
+archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
+archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
+records.ARCHIVE_PART_BYTES, prune.ARCHIVE_BYTES_MAX = 5_000, 100
+leader.LIMITS = msgspec.structs.replace(leader.LIMITS, archived_ids_max=2)
+"""
+TRUE = (GroupSpec("main", Command(("true",))),)
 
-def pruned(client: Client) -> int:
-    return client.cluster_status().pruned
+
+def archive(cluster: Cluster, client: Client, jobs: int) -> None:
+    total = client.cluster_status().pruned + jobs
+    (cluster.directory / "archive-now").touch()
+    eventually(lambda: client.cluster_status().pruned == total, within_s=20)
+    (cluster.directory / "archive-now").unlink()
 
 
-@pytest.mark.mysql
-def test_clients_see_no_difference_after_a_job_was_moved_to_the_database(
-    new_cluster: Callable[..., Cluster], mysql: Server
-):
-    url = mysql.create_database(f"tiflow_{uuid4().hex[:12]}")
-    config = {"metadata": {"retention": "1s"}}
-    cluster = new_cluster(masters=1, executors=1, slots=2, metadata_url=url, master_config=config)
-    client = cluster.client()
-    values = list(range(700))
-    good = client.run_python("operator:neg", values, id="good")
-    bad = client.run_python("operator:index", ["no", 1], id="bad")
-    command = client.run_command(["true"], count=5, id="command")
-    token = uuid4().hex
-    spec = JobSpec("repeated", (GroupSpec("main", Command(("true",))),))
-    submission = api.SubmitJob(spec=spec, token=token, token_at_ms=4_102_444_800_000)
+def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
+    """Return what a user can read."""
+    pages = [client.list(limit=2)]
+    while pages[-1].next:
+        pages.append(client.list(limit=2, before_uid=pages[-1].next))
+    with urlopen(f"http://{cluster.http_addresses['m1']}/metrics", timeout=5) as answer:
+        metrics = [
+            line for line in answer if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_", b"tiflow_metadata_a"))
+        ]
+    found = {"pages": pages, "failed": client.list(state="failed"), "metrics": metrics}
+    found |= {"counts": client.cluster_status().jobs, "schedules": client.schedules.list()}
+    for id in (job.id for job in client.list() if job.ended):
+        found[id] = client.get(id), client.cancel(id), client.tasks(id), client.story(id), client.failures(id)
+        found[id] += list(client.events(id)), list(client.history(id))
+    return found
+
+
+@pytest.mark.parametrize("place", ["masters", pytest.param("mysql", marks=pytest.mark.mysql)])
+def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request: pytest.FixtureRequest, place: str):
+    url = request.getfixturevalue("mysql").create_database(f"tiflow_{uuid4().hex[:12]}") if place == "mysql" else None
+    config = {"metadata": {"retention": "0s"}}
+    cluster = new_cluster(masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": PATCH})
+    client, mended = cluster.client(), cluster.directory / "mended"
+    values = [os.urandom(40) for _ in range(700)]
+    good = client.run_python("builtins:bytes", values, id="good")
+    good.wait()
+    script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
+    bad = client.run_command(["sh", "-c", script], count=2, id="bad", retries_max=0)
+    large = client.run_python("builtins:bytes", [9_000], id="large")
+    submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
     repeated = client._masters.call(submission)
-    client.wait("repeated", timeout_s=20)
-    before = {id: client.wait(id, timeout_s=20) for id in ("good", "bad", "command")}
-    assert [result.value for result in client.results("good")] == [-value for value in values]
-    failures, story = client.failures("bad"), client.story("bad")
-    waiting = client.run_command(["sleep", "60"], id="waiting")
+    client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *", keep=1)
+    client.schedules.trigger("s")
+    for job in client.list():
+        client.wait(job.id, timeout_s=20)
+    client.run_command(["true"], id="waiting", selectors=["nowhere"])
+    for key in ("kept", "deleted"):
+        client.checkpoints("bad", attempt=1).put(key, b"value")
+    before = everything(cluster, client)
 
-    eventually(lambda: pruned(client) == 4, within_s=20)
+    archive(cluster, client, 5)
 
-    assert client.cluster_status().jobs == {"Running": 1}
-    for id, info in before.items():
-        now = client.get(id)
-        assert (now.uid, now.state, now.groups) == (info.uid, info.state, info.groups)
-        assert client.cancel(id).state == info.state, "a job that has ended does not change"
-    assert client.get("bad").error.endswith(failures[0].error)
-    assert [result.value for result in client.results("good")] == [-value for value in values]
-    assert good.wait(timeout_s=5).state == "Finished"
-    assert client.failures("bad") == failures
-    assert client.story("bad") == story
-    assert story.steps[-1].kind in ("succeeded", "failed")
-    assert bad.tasks()[0].state == "failed"
-    assert [result.state for result in command.results()] == ["succeeded"] * 5
-    history = [(event.kind, event.by) for event in client.events("good")]
-    assert history == [("submitted", own_name()), ("started", ""), ("ended", "")]
-    assert [job.id for job in client.list()] == ["waiting", "repeated", "command", "bad", "good"]
-    assert [job.id for job in client.list(state="failed")] == ["bad"]
-    pages, before_uid = [], 0
-    while not pages or before_uid:
-        page = client.list(limit=2, before_uid=before_uid)
-        pages.append([job.id for job in page])
-        before_uid = page.next
-    assert [id for page in pages for id in page] == ["waiting", "repeated", "command", "bad", "good"]
-    assert client._masters.call(submission).uid == repeated.uid, "it does not run again"
-    assert pruned(client) == 4
+    assert everything(cluster, client) == before
+    assert [result.value for result in good.results()] == values
+    assert client._masters.call(submission).uid == repeated.uid
+    for job in client.list():
+        with pytest.raises(AlreadyExists):
+            client.run_command(["true"], id=job.id)
 
-    client.delete("good")
-    with pytest.raises(NotFound):
-        client.get("good")
-    with pytest.raises(NotFound):
-        list(good.results())
-    with pytest.raises(NotFound):
-        client.delete("no-such-job")
-    again = client.run_command(["true"], id="good")
-    assert again.uid != good.uid
-    with pytest.raises(FailedPrecondition):
-        client.delete("waiting")
-    waiting.cancel()
-    assert again.wait(timeout_s=20).state == "Finished"
+    mended.touch()
+    assert client.retry("bad").uid == bad.uid
+    assert (bad.wait(timeout_s=20).state, (cluster.directory / "ran").read_text()) == ("Finished", "0\n1\n")
+    client.checkpoints("bad", attempt=1).delete("deleted")
+    cluster.kill("e1", SIGTERM)
+    cluster.add_executor("e2")
+    assert [result.value for result in large.results()] == [bytes(9_000)], "a lost result is computed again"
+    before = everything(cluster, client)
+    archive(cluster, client, 2)
+    assert everything(cluster, client) == before
+    assert [client.checkpoints("bad").get(key) for key in ("kept", "deleted")] == [b"value", None]
 
-    shown = client.cluster_status()
-    assert (shown.metadata.state, shown.pruned >= 4) == ("available", True)
-    assert "archived jobs:" in cluster.cli("cluster", "status", check=True).stdout
-    assert f"submitted  {own_name()}  2 tasks" in cluster.cli("job", "events", "bad", check=True).stdout
-    with urllib.request.urlopen(f"http://{cluster.http_addresses['m1']}/metrics", timeout=5) as answer:
-        metrics = answer.read().decode()
-    assert "tiflow_metadata_available 1.0" in metrics
-    assert "tiflow_metadata_lag " in metrics
+    for id in ("good", "bad", "repeated"):
+        client.delete(id)
+        for call in (client.get, client.delete, client.retry):
+            with pytest.raises(NotFound):
+                call(id)
+    assert client._masters.call(submission).uid == repeated.uid
+    assert client.cluster_status().jobs == {"Created": 1, "Finished": 2}
+    assert client.run_command(["true"], id="bad").wait(timeout_s=20).uid > bad.uid

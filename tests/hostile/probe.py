@@ -13,7 +13,7 @@ SECONDS = struct.Struct("d")
 SOFT_FILES, HARD_FILES = 256, 1_024
 
 
-def install(path: str) -> None:
+def install(path: str, interval_s: float = 0.003) -> None:
     from tiflow import eventloop
 
     resource.setrlimit(resource.RLIMIT_NOFILE, (SOFT_FILES, HARD_FILES))
@@ -25,7 +25,7 @@ def install(path: str) -> None:
         now_s = time.thread_time()
         if now_s - before_s > SECONDS.unpack(longest)[0]:
             longest[:] = SECONDS.pack(now_s - before_s)
-        asyncio.get_running_loop().call_later(0.003, tick, now_s)
+        asyncio.get_running_loop().call_later(interval_s, tick, now_s)
 
     async def measured(main: Any) -> Any:
         tick(time.thread_time())

@@ -13,7 +13,7 @@ JOBS = 20_000
 FILL = f"""
 WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {JOBS})
 INSERT INTO jobs
-SELECT n, 'job-' || n, '', iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 1, 1, 0, 0, 1, 1, 1, n
+SELECT n, 'job-' || n, '', iif(n = 5, 'Failed', 'Finished'), 'command', x'', '', 0, 1, 1, 0, 0, 1, 1, 1, n, NULL
 FROM numbers
 """
 
@@ -43,7 +43,7 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert uids() == uids(state="Finished") == [JOBS, JOBS - 1]
         assert uids(state="Failed") == uids(state="Failed", before_uid=JOBS, after_uid=1) == [5]
         assert (uids(before_uid=7), uids(state="Finished", before_uid=7)) == ([6, 5], [6, 4])
-        assert archive.history.ended_uids("job-7", JOBS) == [7]
+        assert [job.uid for job in archive.history.ended("job-7")] == [7]
         assert archive.history.archived("job-7") is None
         assert archive.history.archived_revisions(range(100)) == {}
 

@@ -109,14 +109,14 @@ async def test_ids_differ_by_case(url: str) -> None:
         assert [history.get_job(id) for id in ("Job", "job", "JOB")] == [state.jobs[1], state.jobs[2], None]
 
 
-async def test_catching_up_takes_a_thousand_rows_at_a_time(url: str) -> None:
+async def test_catching_up_takes_a_hundred_rows_at_a_time(url: str) -> None:
     state = State()
-    for number in range(2_500):
+    for number in range(250):
         state.put(f"job-{number}")
     projector = projector_of(url, state)
     async with running(projector):
-        await until(lambda: projector.revision == 2_500)
-    assert state.asked[:3] == [(0, 1_000), (1_000, 1_000), (2_000, 1_000)]
+        await until(lambda: projector.revision == 250)
+    assert state.asked[:3] == [(0, 100), (100, 100), (200, 100)]
 
 
 async def test_changes_share_a_transaction(url: str) -> None:

@@ -135,7 +135,7 @@ def test_the_sql_of_a_migration_can_be_shown(engine: sa.Engine) -> None:
     assert "CREATE TABLE IF NOT EXISTS jobs " not in text
     assert "DROP TABLE" in schema.sql(engine, "base")
     assert schema.current(engine) == "0001", "nothing was executed"
-    with pytest.raises(InvalidArgument, match="must be base, 0001, 0002, 0003 or head"):
+    with pytest.raises(InvalidArgument, match="must be base, 0001, 0002, 0003, 0004 or head"):
         schema.sql(engine, "9999")
 
 

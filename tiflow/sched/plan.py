@@ -44,7 +44,7 @@ from tiflow.sched.state import GroupKey, State
 from tiflow.sched.tasks import fresh_runs
 from tiflow.spec.model import GroupSpec, Millis, Selector
 
-PLACES_MAX = 1_000  #: approximate number of places per plan; planning and applying them takes about 10 ms each
+PLACES_MAX = 100  #: approximate number of places per plan; planning and applying them takes up to 4 ms each
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
 NOTHING_ENDS: Mapping[str, int] = {}
@@ -171,7 +171,7 @@ class _Planner:
         levels = self._state.queues.values()
         others = [uid for projects in levels for queue in projects.values() for uid in self._sample(queue)]
         waiting = self._state.waiting
-        for uid in sorted({**self._state.of_job, **self._by_job, **dict.fromkeys(others)}):
+        for uid in sorted({*(self._state.of_job.keys() & waiting.keys()), *self._by_job, *others}):
             if any(self._depth(uid, name) for name in waiting.get(uid, ())):
                 spec = self._tasks_of(uid).job.spec
                 queues.setdefault(spec.priority, {}).setdefault(spec.project, []).append(uid)
@@ -264,14 +264,15 @@ class _Planner:
 
     def _used(self) -> dict[str, float]:
         """Return the approximate number of used slots by project. Tasks of a group with a backlog share slots."""
-        used: dict[str, float] = {}
-        for uid in self._state.of_job:
-            job = self._state.job_of(uid)
-            assert job is not None, f"job {uid} has placements"
-            for group in self._state.groups_of(job):
+        state = self._state
+        used: dict[str, float] = {name: usage.running for name, usage in state.usage.items()}
+        # among many jobs, the backlogs of those without further tasks do not matter: they end within moments
+        many = len(state.of_job) > SOME_JOBS_IN_ALL
+        for uid in sorted(state.of_job.keys() & state.waiting.keys()) if many else state.of_job:
+            job = state.jobs[state.job_ids[uid]]
+            for group in state.groups_of(job):
                 if active := group.running - group.blocked:
-                    slots = active / (1 + self._depth(uid, group.name))
-                    used[job.spec.project] = used.get(job.spec.project, 0) + slots
+                    used[job.spec.project] -= active - active / (1 + self._depth(uid, group.name))
         return used
 
     def _reserve(self, priority: int) -> None:

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-LOOKS_MAX = 250  #: looks per plan that lead to no placement, over all queues: about 10 ms
+LOOKS_MAX = 60  #: looks per plan that lead to no placement, over all queues: about 3 ms
 PASSED_PER_LOOK = 20  #: skipped jobs that cost as much as one look
 TESTS_PER_LOOK = 50  #: tests of a label against a selector that cost as much as one look
 STEPS_MAX = 500_000  #: steps per plan for regular expressions whose result is not cached, see `selectors`: 10 ms

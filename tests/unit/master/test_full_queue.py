@@ -137,6 +137,7 @@ def propose_for_clients(stage: Stage, numbers: range) -> "list[asyncio.Task[Any]
 async def test_an_executor_waits_while_the_queue_is_full_and_keeps_its_lease(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "QUEUE_MAX", 20)
     monkeypatch.setattr(module, "COMMANDS_PER_ENTRY_MAX", 5)
+    monkeypatch.setattr(module, "FULL_ENTRIES_IN_FLIGHT_MAX", 4)
     stage = await Stage().begin(2)
     stage.raft.open.clear()
     clients = propose_for_clients(stage, range(20))

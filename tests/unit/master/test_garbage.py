@@ -125,7 +125,7 @@ def test_all_masters_apply_an_event_in_the_same_way_and_can_show_the_result(mess
 
     check_replicas(harness.cluster.machine)
     harness.updates()
-    harness.tracker.status(harness.job)
+    harness.tracker.status(harness.cluster.state, harness.job)
     views.job_info(harness.cluster.state, harness.job)
 
 

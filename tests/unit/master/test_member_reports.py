@@ -49,5 +49,5 @@ def test_only_reports_of_the_executor_that_runs_the_attempt_are_accepted(cluster
     tracker.take_report(Session(executor.uid, executor.incarnation - 1, 1), report(running, 0, b"late"))
     tracker.take_report(Session(executor.uid, executor.incarnation, 1), report(running, 1, b"no such index"))
 
-    assert [member.status for member in tracker.status(cluster.state.jobs["j"])] == [{}]
+    assert [member.status for member in tracker.status(cluster.state, cluster.state.jobs["j"])] == [{}]
     assert list(tracker.samples()) == []

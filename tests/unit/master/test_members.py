@@ -170,7 +170,9 @@ def test_a_job_master_that_does_not_run_gets_no_updates_and_its_reports_are_igno
     harness.report(0, {"n": 9})
 
     assert harness.updates() == []
-    assert all(not member.status for member in harness.tracker.status(harness.cluster.state.jobs["j"]))
+    assert all(
+        not member.status for member in harness.tracker.status(harness.cluster.state, harness.cluster.state.jobs["j"])
+    )
 
 
 def test_only_valid_metrics_of_running_attempts_are_shown(harness: Harness):
@@ -191,4 +193,6 @@ def test_invalid_reports_and_those_of_other_executors_are_ignored(harness: Harne
         harness.tracker.take_report(harness.session, pb.Report(placement=harness.worker.id, index=0, status=status))
     harness.report(0, {"n": "x" * 20_000})
 
-    assert all(not member.status for member in harness.tracker.status(harness.cluster.state.jobs["j"]))
+    assert all(
+        not member.status for member in harness.tracker.status(harness.cluster.state, harness.cluster.state.jobs["j"])
+    )

@@ -17,7 +17,7 @@ async def test_a_job_that_is_submitted_after_the_command_is_not_returned(order: 
 
     async def propose(_: object) -> None:
         state.jobs["j"] = object()  # submitted after the command
-        raise NotFound("no such job")
+        raise NotFound("job j not found")
 
     async def archived(*_: object) -> None:
         return None

@@ -274,5 +274,5 @@ def test_the_number_of_jobs_is_limited(cluster, monkeypatch):
     cluster.limit(jobs_max=1)
     cluster.submit("a")
 
-    with pytest.raises(ResourceExhausted, match="at most 1 jobs can exist; delete some"):
+    with pytest.raises(ResourceExhausted, match="at most 1 jobs can exist, apart from archived"):
         cluster.submit("b")

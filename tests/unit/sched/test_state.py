@@ -157,7 +157,7 @@ def test_a_bug_in_a_handler_is_returned_as_an_error_and_changes_nothing(cluster,
 
     monkeypatch.setitem(machine.HANDLERS, CancelJob, buggy)
 
-    reply = machine._apply_command(cluster.state, CancelJob("j"), cluster.machine.on_archived)
+    reply = machine._apply_command(cluster.machine, CancelJob("j"))
 
     assert isinstance(reply.error, Internal)
     assert str(reply.error) == "CancelJob: ZeroDivisionError: division by zero"
@@ -170,7 +170,7 @@ def test_a_memory_error_is_not_returned_but_raised(cluster, monkeypatch):
     monkeypatch.setitem(machine.HANDLERS, CancelJob, hungry)
 
     with pytest.raises(MemoryError):
-        machine._apply_command(cluster.state, CancelJob("j"), cluster.machine.on_archived)
+        machine._apply_command(cluster.machine, CancelJob("j"))
 
 
 def test_a_snapshot_has_the_state_at_the_time_of_the_call(cluster):
