@@ -25,7 +25,7 @@ from tiflow.meta.tables import open_engine
 from tiflow.sched.commands import DeleteArchived, PruneJobs
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import MASTERS, WHOLE_ARCHIVE_FORMAT, ArchivedJob, Saved
-from tiflow.sched.prune import is_whole, prunable
+from tiflow.sched.prune import PRUNE_MAX, is_whole, prunable
 from tiflow.sched.state import State
 from tiflow.sched.unarchive import unarchive_commands
 from tiflow.spec.model import Millis
@@ -235,7 +235,7 @@ class Archive(ABC):
         """Move finished jobs out of the state after their retention time."""
         pruned = 0
         while True:
-            await asyncio.sleep(PRUNE_PAUSE_S if pruned else PRUNE_INTERVAL_S)
+            await asyncio.sleep(PRUNE_PAUSE_S if pruned == PRUNE_MAX else PRUNE_INTERVAL_S / (10 if pruned else 1))
             pruned = 0
             now_s = asyncio.get_running_loop().time()
             self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}

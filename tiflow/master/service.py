@@ -56,6 +56,9 @@ from tiflow.spec.views import (
     TaskStep,
 )
 
+#: Concurrent submissions wait for a multiple of this time, so that they share an entry and a plan. gRPC accepts calls
+#: one by one, which would give each its own.
+GROUP_S = 0.01
 ID_CHECK_S = 1.0  #: time for which a submission waits for the archive
 
 
@@ -66,6 +69,7 @@ class Service(StateReader):
         super().__init__(name, raft, machine)
         self._proposer = proposer
         self._retry = retry
+        self._submitting = 0
 
     # ---- jobs
 
@@ -78,8 +82,14 @@ class Service(StateReader):
         command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
         if (earlier := await self.check_id(command)) is not None:
             return earlier
-        # finish even if the caller disconnects: the lease of the job's client must begin
-        return await asyncio.shield(self._submit(self.leader, command))
+        self._submitting += 1
+        try:
+            if self._submitting > 1:
+                await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
+            # finish even if the caller disconnects: the lease of the job's client must begin
+            return await asyncio.shield(self._submit(self.leader, command))
+        finally:
+            self._submitting -= 1
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.

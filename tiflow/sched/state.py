@@ -691,8 +691,9 @@ _Changed = TypeVar("_Changed", Job, Deleted)
 
 def _newer(table: "dict[Any, _Changed]", revision: int, limit: int) -> "list[_Changed]":
     """Return the `limit` oldest records after `revision`, and others with the same revision as the last of them."""
-    records = list(islice(reversed(table.values()), limit + 1))[::-1]
-    if records and records[0].mod_revision > revision:  # after an outage: copying is much faster than a loop
+    newer = takewhile(lambda record: record.mod_revision > revision, reversed(table.values()))
+    records = list(islice(newer, limit + 1))[::-1]
+    if len(records) > limit:  # after an outage: copying is much faster than a loop
         records = list(table.values())
     start = bisect_right(records, revision, key=_mod_revision)
     first = records[start : start + limit]
