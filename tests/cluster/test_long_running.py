@@ -65,8 +65,10 @@ def test_a_new_job_continues_an_old_one_even_if_that_is_archived(new_cluster: Ne
         job.handle = client.job("new")
         job.assert_exact()
         job.handle.cancel()
-        eventually(lambda: not job.members(), within_s=30)  # it is archived
-        assert client.restart("new").uid != job.handle.uid
+        eventually(lambda: client.cluster_status().archived == 1, within_s=30)
+        assert {member.state for member in client.get("new").members} == {"canceled"}
+        assert client.restart("new").uid == job.handle.uid
+        eventually(lambda: job.attempts()["master"] == 2)
         job.assert_exact()
 
 

@@ -57,7 +57,9 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
 def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request: pytest.FixtureRequest, place: str):
     url = request.getfixturevalue("mysql").create_database(f"tiflow_{uuid4().hex[:12]}") if place == "mysql" else None
     config = {"metadata": {"retention": "0s"}}
-    cluster = new_cluster(masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": PATCH})
+    cluster = new_cluster(
+        masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": PATCH}
+    )
     client, mended = cluster.client(), cluster.directory / "mended"
     values = [os.urandom(40) for _ in range(700)]
     good = client.run_python("builtins:bytes", values, id="good")

@@ -160,7 +160,7 @@ def _show(info: "ClusterInfo") -> None:
             ("executors", _counts(info.executors) or "none"),
             *(_hold_fields(info.hold) if info.hold else ()),
             ("jobs", _counts(info.jobs) or "none"),
-            ("archived jobs", info.pruned or ""),
+            ("of these archived", info.archived or ""),
             ("metadata", _metadata(info)),
             ("database", database.url),
             ("error", database.error),

@@ -460,7 +460,7 @@ class Client:
         Raises:
             NotFound: The job does not exist.
             FailedPrecondition: The job has not ended or has no task to retry, or it cannot be retried because it is a
-                pool or archived.
+                pool.
             InvalidArgument: The job has no such group or task.
         """
         request = api.RetryJob(
@@ -475,8 +475,7 @@ class Client:
         """Start new attempts of the members of a long-running job. They continue from their checkpoints.
 
         Running members are stopped first, and members that wait after a failure start at once. A job that has failed
-        or was canceled continues as a whole; workers that had succeeded do not run again. If the job is
-        archived, a new job with its id and its checkpoints is submitted.
+        or was canceled continues as a whole; workers that had succeeded do not run again.
 
         Args:
             id: The job id.
@@ -504,7 +503,7 @@ class Client:
         Raises:
             NotFound: The job does not exist.
             InvalidArgument: The description is invalid, or the job type refuses the config. Nothing has changed.
-            FailedPrecondition: Another key differs, or the job has no job master, has finished or is archived.
+            FailedPrecondition: Another key differs, or the job has no job master or has finished.
         """
         if isinstance(new, Mapping):
             old = self.spec(id)

@@ -279,7 +279,7 @@ class ClusterService:
     async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
         state = await self._jobs.read()
         sessions = self._jobs.leader.sessions
-        jobs, pruned = state.job_counts(), state.pruned_total
+        jobs, pruned, archived = state.job_counts(), state.pruned_total, sum(state.archived_jobs.counts.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
         hold = self._jobs.leader.hold.info(state, sessions, asyncio.get_running_loop().time())
         revision, masters = state.revision, await self._ask_masters()
@@ -293,6 +293,7 @@ class ClusterService:
             executors=dict(sorted(executors.items())),
             jobs=jobs,
             pruned=pruned,
+            archived=archived,
             metadata=MetadataInfo(**self._storage.status()),
         )
 

@@ -430,7 +430,8 @@ class ClusterInfo(Struct, frozen=True):
     executors: dict[str, int] = {}  #: number of executors in each state
     jobs: dict[str, int] = {}  #: number of jobs in each state, without archived ones
     hold: HoldInfo | None = None  #: the current hold
-    pruned: int = 0  #: number of jobs that were moved to the archive
+    pruned: int = 0  #: how often a job was moved to the archive
+    archived: int = 0  #: how many of `jobs` are in the archive
     metadata: MetadataInfo = MetadataInfo()  #: state of the metadata database
     upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any
 
