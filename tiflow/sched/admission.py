@@ -54,7 +54,7 @@ from tiflow.spec.rules import Length, check_fields, check_id
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
 #: limits of this release; its leader writes them into the state
-LIMITS = ClusterLimits(backlog_per_slot_max=4_096)
+LIMITS = ClusterLimits(backlog_per_slot_max=4_096, rerun_rows_max=2_000)
 
 _Command = TypeVar("_Command", bound=AnyCommand)
 

@@ -86,6 +86,7 @@ class Draft:
         "pruned",
         "restored_from",
         "results",
+        "retried",
         "retries",
         "revision",
         "schedules",
@@ -117,6 +118,7 @@ class Draft:
         self.closed: list[GroupKey] = []  #: groups whose retries are deleted
         self.deleted_jobs: list[Job] = []
         self.deleted_archived: tuple[ArchivedJob, ...] = ()
+        self.retried = 0  #: uid of a job whose failed result rows are all deleted
         self.submission: Submission | None = None
         self.unarchiving = state.unarchiving
         self.packed: tuple[PackedRows, ...] = ()  #: of a job that returns from the archive, as is `story`

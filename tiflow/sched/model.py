@@ -405,7 +405,8 @@ class PackedRows(Record, frozen=True):
     count: int  #: number of rows
     groups: tuple[str, ...]
     data: bytes  #: msgpack of the rows
-    has_failure: bool = False
+    failed: int = 0  #: number of failed rows. With 0, those in `data` were deleted
+    failed_groups: tuple[str, ...] = ()  #: those of `groups` that have no other rows here
 
 
 class Progress(Record, frozen=True):

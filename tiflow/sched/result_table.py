@@ -23,7 +23,7 @@ PACKED_GROUPS_MAX = 4  #: nor is one with more groups, because a pool deletes th
 ROW_BYTES = 100  #: approximate size of a row without its results and error
 
 _encode = msgpack.Encoder().encode
-unpack = lru_cache(maxsize=16)(msgpack.Decoder(Rows).decode)
+_decode = msgpack.Decoder(Rows).decode
 
 
 class ResultTable(Mapping[RowKey, ResultRow]):
@@ -61,7 +61,7 @@ class ResultTable(Mapping[RowKey, ResultRow]):
     def of_group(self, uid: int, group: str, *, failed_only: bool = False) -> Iterator[tuple[int, ResultRow]]:
         """Yield the rows of a group in order, with their numbers."""
         for block in sorted(self.blocks_of.get((uid, group), ())):
-            if failed_only and (packed := self.packed.get((uid, block))) and not packed.has_failure:
+            if failed_only and (packed := self.packed.get((uid, block))) and not packed.failed:
                 continue
             for number, row in numbered(block, self._block((uid, block))):
                 if row.group == group and (not failed_only or row.outcome == "failed"):
@@ -103,9 +103,7 @@ class ResultTable(Mapping[RowKey, ResultRow]):
             if row is not None:
                 self.blocks_of.setdefault((uid, row.group), {})[block] = None
             elif old is not None and not any(other and other.group == old.group for other in rows):
-                del self.blocks_of[uid, old.group][block]
-                if not self.blocks_of[uid, old.group]:
-                    del self.blocks_of[uid, old.group]
+                self._unlist(uid, old.group, block)
         for key, rows in blocks.items():
             self._store(key, tuple(rows))
 
@@ -128,9 +126,28 @@ class ResultTable(Mapping[RowKey, ResultRow]):
                 self._count += _count(rows) - _count(old)
                 self._store(key, rows)
 
+    def drop_failed(self, uid: int, groups: Iterable[str]) -> None:
+        """Delete all failed rows of a job, which has these groups. No block is decoded."""
+        for block in sorted({block for name in groups for block in self.blocks_of.get((uid, name), ())}):
+            if (packed := self.packed.get(key := (uid, block))) is None:
+                self.write({(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"})
+            elif packed.failed:
+                self._count -= packed.failed
+                for group in packed.failed_groups:
+                    self._unlist(uid, group, block)
+                if kept := tuple([group for group in packed.groups if group not in packed.failed_groups]):
+                    self.packed[key] = PackedRows(uid, block, packed.count - packed.failed, kept, packed.data)
+                else:
+                    del self.packed[key]
+
+    def _unlist(self, uid: int, group: str, block: int) -> None:
+        del self.blocks_of[uid, group][block]
+        if not self.blocks_of[uid, group]:
+            del self.blocks_of[uid, group]
+
     def _block(self, key: BlockKey) -> Rows:
         packed = self.packed.get(key)
-        return unpack(packed.data) if packed else self.plain.get(key, ())
+        return unpack(packed) if packed else self.plain.get(key, ())
 
     def _store(self, key: BlockKey, rows: Rows) -> None:
         self.packed.pop(key, None)
@@ -138,11 +155,18 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         if len(rows) == BLOCK_ROWS and rows[-1]:
             groups = tuple({row.group: None for row in rows if row})
             if len(groups) <= PACKED_GROUPS_MAX and size_of(rows) <= PACKED_BYTES_MAX:
-                has_failure = any(row and row.outcome == "failed" for row in rows)
-                self.packed[key] = PackedRows(*key, _count(rows), groups, _encode(rows), has_failure)
+                others = [row.group for row in rows if row and row.outcome != "failed"]
+                count, failed_groups = _count(rows), tuple(group for group in groups if group not in others)
+                self.packed[key] = PackedRows(*key, count, groups, _encode(rows), count - len(others), failed_groups)
                 return
         if any(rows):
             self.plain[key] = rows
+
+
+@lru_cache(maxsize=16)
+def unpack(packed: PackedRows) -> Rows:
+    rows = _decode(packed.data)
+    return rows if packed.failed else tuple([row if row and row.outcome != "failed" else None for row in rows])
 
 
 def numbered(block: int, rows: Rows) -> Iterator[tuple[int, ResultRow]]:

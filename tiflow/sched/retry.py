@@ -43,6 +43,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, retries=0)
     job = with_deadlines(job, state.now_ms)
     again = 0
+    draft.retried = 0 if command.group or command.tasks else job.uid
     for group in groups:
         waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
         named = command.group in ("", group.name)
@@ -52,7 +53,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         if changed.waiting or waits:
             changed = replace(changed, held=bool(group_spec(job, group).after))
         draft.groups[job.uid, group.name] = changed
-        if changed.failed != group.failed:
+        if changed.failed != group.failed and not draft.retried:
             job = _drop_failed_rows(draft, job, group)
     if not again:
         raise FailedPrecondition(f"job {job.id}: no task to retry, because all selected tasks have succeeded")

@@ -188,7 +188,7 @@ def _packed_rows(state: State) -> _Table:
     blocks = _values(state.results.packed)
     if state.format >= PackedRows.since:
         return _Table("packed_rows", blocks, lambda packed: len(packed.data))
-    return _Table("results", _result_rows(((one.uid, one.block), unpack(one.data)) for one in blocks), _result_size)
+    return _Table("results", _result_rows(((one.uid, one.block), unpack(one)) for one in blocks), _result_size)
 
 
 def _result_rows(blocks: Iterable[tuple[BlockKey, Rows]]) -> Iterator[_Row]:

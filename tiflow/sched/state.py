@@ -271,6 +271,8 @@ class State:
             self._write_group(key, replace(group, mod_revision=revision))
         self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
         self.ended.update(draft.ended)
+        if draft.retried:
+            self.results.drop_failed(draft.retried, self.group_names[draft.retried])
         if draft.results:
             self.results.write(draft.results)
         for uid in dict(draft.dropped):
