@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 TESTS = tuple(
     f"tests/unit/sched/test_{name}.py"
     for name in (
+        "archived_jobs",
         "format",
         "stories",
         "state",
@@ -72,7 +73,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan.py", "            self._reserve(priority)\n", ""),
     ("plan.py", "weights = [self._state.project(name).weight for name in names]", "weights = [1 for _ in names]"),
     ("plan.py", "if at >= priority]", "]"),
-    ("plan.py", "slots = active / (1 + self._depth(uid, group.name))", "slots = active"),
+    ("plan.py", "active / (1 + self._depth(uid, group.name))", "active"),
     ("plan.py", "max(1, self._slots // jobs) - job_tasks.running", "10_000"),
     ("plan.py", "self._rotate_projects(sorted(by_project)) if", "sorted(by_project) if"),
     ("plan.py", "min(share, self._quota(name))", "share"),
@@ -83,7 +84,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("jobs.py", "    check_quotas(state, spec)\n", ""),
     ("state.py", "jobs=_is_active(job) - _is_active(old)", "jobs=not old"),
     # the total size of specs
-    ("jobs.py", '    check_specs(state, f"job {spec.id}", spec_bytes)\n', ""),
+    ("jobs.py", '    check_specs(state, f"job {job_id}", spec_bytes)\n', ""),
     ("pools.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
     ("pools.py", "spec_bytes - dropped_bytes)", "spec_bytes)"),
     ("schedules.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
@@ -129,7 +130,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("settle.py", "        if not job.closed:\n            _update", "        if True:\n            _update"),
     ("jobs.py", "held=bool(group.after)", "held=False"),
     ("state.py", "and not group.held and not", "and not"),
-    ("views.py", "if row.was_skipped:", "if False:"),
+    ("views.py", "rest = TaskState.SKIPPED if", "rest = TaskState.CANCELED if"),
     ("tasks.py", "if not job.started_at_ms or job.queue_deadline_at_ms:", "if False:"),
     ("tasks.py", "<= state.limits.placement_tasks_max", "<= 10 * state.limits.placement_tasks_max"),
     # events
@@ -199,7 +200,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state.py", "            _remove(self.lost, key, index)\n", "            pass\n"),
     ("tasks.py", "% 2_001 - 1_000", "% 1"),
     # jobs
-    ("jobs.py", "if existing.token == token:", "if living.spec == spec:"),
+    ("jobs.py", "and existing.token == token:", "and existing.spec == spec:"),
     ("jobs.py", "if state.now_ms - token_at_ms > limits.submit_window_ms:", "if False:"),
     ("jobs.py", "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:", "if True:"),
     (
@@ -266,16 +267,22 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state.py", "if old is not None and self.names.get(old.name) == old.uid:", "if False:"),
     ("state.py", "if executor.alive:\n                self.names", "if True:\n                self.names"),
     ("state.py", "insort(queue, group.uid)", "queue.append(group.uid)"),
-    ("state.py", "        for row in self.rows_of.pop(key, ()):\n            del self.results[group.uid, row]\n", ""),
-    ("state.py", "        self.deleted[job.uid] = Deleted", "        Deleted"),
+    ("submissions.py", "number < known.number", "False"),
+    ("submissions.py", "token_at_ms < state.submissions_from_ms", "False"),
+    ("unarchive.py", "if uid in state.deleted:", "if False:"),
+    ("unarchive.py", "len(earlier) != command.part", "False"),
+    ("result_table.py", "self._count -= packed.failed", "pass"),
+    ("result_table.py", "rows if packed.failed else", "rows if True else"),
+    ("state.py", "        self.results.drop(uid, names)\n", ""),
+    ("state.py", "        self.deleted[uid] = Deleted", "        Deleted"),
     ("state.py", "changed[stop].mod_revision == changed[stop - 1].mod_revision", "False"),
     ("state.py", "if len(self.dead) > self.limits.executors_dead_max:", "if False:"),
     # the machine and its snapshots
     ("machine.py", "state.now_ms = max(state.now_ms, decoded.at_ms)", "state.now_ms = decoded.at_ms"),
     ("machine.py", "        settle(draft)\n", ""),
     ("machine.py", "    except (MemoryError, RecursionError):\n        raise", "    except ():\n        raise"),
-    ("snapshot.py", '_Frozen("jobs", state.jobs.copy()', '_Frozen("jobs", state.jobs'),
-    ("snapshot.py", '        _Frozen("deleted", state.deleted.copy(), _value),\n', ""),
+    ("snapshot.py", "_values(state.jobs)", "state.jobs.values()"),
+    ("snapshot.py", '        _Table("deleted", _values(state.deleted)),\n', ""),
     ("snapshot.py", "    state.rebuild_indexes()\n", ""),
     ("snapshot.py", '= ("left", "started", "revoked", "blocked")', '= ("left", "started")'),
     # the plan
@@ -324,7 +331,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan.py", "min(count, state.limits.placement_tasks_max)", "count"),
     # views
     ("views.py", "waits = placement.left & ~placement.started", "waits = placement.left"),
-    ("views.py", "if result is not None), limit))", "if result is not None), None))"),
+    ("views.py", "job.result_rows), limit))", "job.result_rows), None))"),
     ("views.py", "if ended.revoked & bit:", "if False:"),
     # pools
     ("pools.py", "if command.number <= job.added:", "if command.number == job.added:"),

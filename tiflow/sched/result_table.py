@@ -130,7 +130,9 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         """Delete all failed rows of a job, which has these groups. No block is decoded."""
         for block in sorted({block for name in groups for block in self.blocks_of.get((uid, name), ())}):
             if (packed := self.packed.get(key := (uid, block))) is None:
-                self.write({(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"})
+                self.write(
+                    {(uid, at): None for at, row in numbered(block, self.plain[key]) if row.outcome == "failed"}
+                )
             elif packed.failed:
                 self._count -= packed.failed
                 for group in packed.failed_groups:

@@ -1,7 +1,7 @@
 """The simulated clients: they take jobs through their life cycle, and write and read their checkpoints."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from tests.sim.raft.clients import Clients
 from tests.sim.raft.ledger import Violation
@@ -27,7 +27,10 @@ class StorageClients(Clients):
             return "nothing"
         rng, uids = self._rng, list(master.machine.state.job_ids)
         dice = rng.random()
-        if dice < 0.45 or not uids:
+        if dice < 0.06 and self._model.jobs:
+            job = rng.choice(list(self._model.jobs.values())[-6:])
+            request = (rng.choice((self._unarchive, self._unarchive, self._delete)), job.id)
+        elif dice < 0.45 or not uids:
             request = (self._propose, self._job_command(master))
         elif dice < 0.53:
             request = (self._get, Holder(rng.choice(list(self._model.jobs)[-6:]), "", 0), rng.choice(KEYS))
@@ -45,8 +48,6 @@ class StorageClients(Clients):
         earlier = [uid for uid in self._model.jobs if uid <= state.revision][-6:]
         if len(state.jobs) < JOBS_MAX:
             return self._submission(master, rng.choice(earlier) if earlier and rng.random() < 0.4 else 0)
-        if rng.random() < 0.1:
-            return commands.DeleteArchived((rng.choice(earlier),))
         job = rng.choice(list(state.jobs.values()))
         if job.ended_at_ms:
             if rng.random() < 0.25:
@@ -62,7 +63,14 @@ class StorageClients(Clients):
         return commands.SubmitJob(spec, name, master.now_ms(), from_uid=from_uid)
 
     async def _propose(self, master, command):
-        await master.proposer.propose(command)
+        async with master.jobs._lock if isinstance(command, commands.PruneJobs) else nullcontext():
+            await master.proposer.propose(command)
+
+    async def _unarchive(self, master, id):
+        await master.jobs.unarchive(id)
+
+    async def _delete(self, master, id):
+        await master.jobs.delete(id, master.machine.state.revision)
 
     async def _put(self, master, holder, key):
         small = str(next(self._numbers)).encode()
@@ -105,7 +113,7 @@ class StorageClients(Clients):
         )
         if isinstance(error, FailedPrecondition) and holder.attempt < job.fences.get(holder.name, 0):
             self._counts["fenced"] += 1
-        elif not (job.place != "state" if isinstance(error, NotFound) else source_changed):
+        elif not (job.place != "state" or job.was_archived if isinstance(error, NotFound) else source_changed):
             raise Violation(f"{holder} was rejected without a reason: {error}")
 
     async def set_up(self, master):

@@ -3,6 +3,7 @@
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
+from tiflow.master.archive import MastersArchive
 from tiflow.master.proposer import Proposer
 from tiflow.master.storage.archive_copy import ArchiveCopy
 from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
@@ -64,6 +65,9 @@ class Master(Member):
             self.proposer.begin_term()
             self.checkpoints = ReplicatedCheckpoints(
                 self.machine, self.proposer, self.node.barrier, self.copy, self.values, term
+            )
+            self.jobs = MastersArchive(
+                self.copy, self.checkpoints, self.machine, self.proposer, self, term=term, retention_ms=0
             )
 
     def now_ms(self):

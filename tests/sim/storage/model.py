@@ -8,7 +8,15 @@ from msgspec.structs import replace
 from tests.sim.raft.ledger import Violation
 from tiflow.errors import Internal
 from tiflow.sched.checkpoints import COPIED
-from tiflow.sched.commands import DeleteArchived, DeleteJob, PruneJobs, WriteCheckpoints, decode_entry, encode_entry
+from tiflow.sched.commands import (
+    DeleteArchived,
+    DeleteJob,
+    PruneJobs,
+    UnarchiveJob,
+    WriteCheckpoints,
+    decode_entry,
+    encode_entry,
+)
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Saved
 
@@ -16,9 +24,11 @@ KEYS = "ab"
 
 
 class ModelJob(Struct):
+    id: str
     source: int  #: uid of the job that it continues
     source_version: int  #: of that job, when this one was submitted
     place: str = "state"  #: or "archive", or "deleted"
+    was_archived: bool = False
     versions: list[dict[str, Saved]] = []  #: its checkpoints after each write
     fences: dict[str, int] = {}
     events: set[tuple[int, str]] = set()
@@ -55,7 +65,7 @@ class Model:
         for job in self.state.jobs.values():
             if job.uid not in self.jobs:
                 version = self.version(job.from_uid) if job.from_uid else 0
-                self.jobs[job.uid] = ModelJob(job.from_uid, version, versions=[{}])
+                self.jobs[job.uid] = ModelJob(job.id, job.from_uid, version, versions=[{}])
             self.jobs[job.uid].events |= self._events_in_state(job.uid)
         match command:
             case WriteCheckpoints():
@@ -67,7 +77,12 @@ class Model:
             case DeleteJob():
                 self._move([command.uid], "state", "deleted")
             case DeleteArchived():
-                self._move(command.uids, "archive", "deleted")
+                self._move([job.uid for job in command.jobs], "archive", "deleted")
+            case UnarchiveJob(uid=uid) if uid in self.state.job_ids:
+                job = self.jobs[uid]
+                if job.place == "deleted" or self.state.checkpoints.of(uid).values != job.versions[-1]:
+                    raise Violation(f"an outdated version of job {uid} has returned from the archive")
+                job.place, job.was_archived = "state", True
 
     def _move(self, uids, source, target):
         for uid in uids:
@@ -129,5 +144,7 @@ class Model:
             inline = {saved for saved in job.versions[-1].values() if archived and not saved.file}
             found_events = sorted((event.revision, event.kind) for event in record.events)
             found = (record.job is not None, bool(record.body), found_events, set(record.checkpoints))
+            if job.place == "state" and job.was_archived:  # the archive has an older version
+                archived, inline = True, found[3]
             if found != (expected := (archived, archived, events, inline)):
                 raise Violation(f"the archive of {name} has {found} of job {uid}, not {expected}")

@@ -22,7 +22,7 @@ PLANTS = {
     "snapshot-sent-without-end": Plant(
         (Edit(Core, "_install", "self.raftLastApplied:", "self.raftLastApplied and not self._snapshots.saving:"),),
         changes={"isolate": 0.005},
-        seeds=(6, 44),
+        seeds=(11,),
     ),
     "change-skipped": Plant(
         (Edit(ArchiveCopy, "_step", "for n, one in changes", "for n, one in changes[-1:]"),),
@@ -41,16 +41,21 @@ PLANTS = {
     "lost-too-soon": Plant(
         (Edit(ArchiveCopy, "_fetch", "if problems or ", "if "),),
         changes={"isolate": 0.01, "damage_archive": 0.05, "members": 3},
-        seeds=(2, 6, 11),
+        seeds=(1, 8, 20),
     ),
     "archive-read-too-soon": Plant(
         (Edit(ArchiveCopy, "read", "self.position < position or ", ""),),
         changes={"slow_threads": 0.02, "members": 3, "clients": 0.3},
-        seeds=(3, 8, 18),
+        seeds=(33,),
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
         seeds=(1, 5, 15),
+    ),
+    "unarchived-job-not-deleted": Plant(
+        (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
+        changes={"clients": 0.4},
+        seeds=(32,),
     ),
     "file-without-majority": Plant(
         (Edit(Values, "_write_to_majority", "> len(writes)", "> 0"),),
@@ -90,11 +95,11 @@ PLANTS = {
     "get-without-barrier": Plant(
         (Edit(ReplicatedCheckpoints, "_begin_read", "await self._barrier()", "pass"),),
         changes={"pause": 0.01, "isolate": 0.005, "members": 3, "clients": 0.3},
-        seeds=(3, 12, 13),
+        seeds=(0, 8, 9),
     ),
     "copied-twice": Plant(
         (Edit(checkpoints, "write_checkpoints", "COPIED in state.checkpoints.of(uid).fences", "False"),),
         changes={"slow_threads": 0.01, "members": 3, "clients": 0.4},
-        seeds=(1, 11, 12),
+        seeds=(0,),
     ),
 }

@@ -42,4 +42,5 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
             for master in world.members.values():
                 master.loop.close()
     world.counts.update({"archive changes": world.model.state.archived, "terms": len(world.ledger.leaders)})
+    world.counts["unarchived"] = sum(job.was_archived for job in world.model.jobs.values())
     return world.counts

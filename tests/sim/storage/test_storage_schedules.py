@@ -28,6 +28,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
 
     for what in ("small puts", "large puts", "gets", "fenced", "archive changes", "pages fetched", "files fetched"):
         assert counts[what] >= 5, counts
+    assert counts["unarchived"], counts
 
 
 @pytest.mark.parametrize("name", PLANTS)
