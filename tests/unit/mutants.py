@@ -275,7 +275,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("result_table.py", "rows if packed.failed else", "rows if True else"),
     ("state.py", "        self.results.drop(uid, names)\n", ""),
     ("state.py", "        self.deleted[uid] = Deleted", "        Deleted"),
-    ("state.py", "changed[stop].mod_revision == changed[stop - 1].mod_revision", "False"),
+    ("tables.py", "changed[stop].mod_revision == changed[stop - 1].mod_revision", "False"),
     ("state.py", "if len(self.dead) > self.limits.executors_dead_max:", "if False:"),
     # the machine and its snapshots
     ("machine.py", "state.now_ms = max(state.now_ms, decoded.at_ms)", "state.now_ms = decoded.at_ms"),

@@ -27,7 +27,8 @@ from tiflow.sched.model import (
     Submission,
 )
 from tiflow.sched.result_table import RowKey
-from tiflow.sched.state import ChunkKey, GroupKey, State
+from tiflow.sched.state import State
+from tiflow.sched.tables import ChunkKey, GroupKey
 from tiflow.spec.record import Record
 
 _NOTHING = Ended()

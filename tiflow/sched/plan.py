@@ -40,7 +40,8 @@ from tiflow.sched.model import Executor, Group, Job, Retry, group_spec
 from tiflow.sched.plan_budget import STEPS_MAX, Looks, Walk
 from tiflow.sched.room import UNLIMITED, Needs
 from tiflow.sched.shares import fair_shares
-from tiflow.sched.state import GroupKey, State
+from tiflow.sched.state import State
+from tiflow.sched.tables import GroupKey
 from tiflow.sched.tasks import fresh_runs
 from tiflow.spec.model import GroupSpec, Millis, Selector
 

@@ -10,7 +10,7 @@ from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import check_specs, close_job
 from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
 from tiflow.sched.projects import check_tasks_quota
-from tiflow.sched.state import GroupKey
+from tiflow.sched.tables import GroupKey
 from tiflow.sched.tasks import runs
 from tiflow.spec.model import GroupSpec
 

@@ -14,7 +14,8 @@ from tiflow.sched.draft import Draft
 from tiflow.sched.failures import record_failed_start, record_success
 from tiflow.sched.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
 from tiflow.sched.room import Room, blocked_max, room_max
-from tiflow.sched.state import ChunkKey, GroupKey, State
+from tiflow.sched.state import State
+from tiflow.sched.tables import ChunkKey, GroupKey
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
 
 
