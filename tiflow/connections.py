@@ -119,6 +119,9 @@ def _shed(port: int, kept: int) -> None:
         with suppress(OSError), _borrowed(descriptor) as found, socket.socket(fileno=os.dup(found.fileno())) as copy:
             if rank >= KEPT_PER_HOST and copy.getpeername() == peer:
                 disconnect(copy)
+    if len(ranked) > kept:
+        remedy = "raise the hard limit of open files to twice the number of executors and clients, plus 200"
+        log.warning("connections_shed", throttle="shed", connections=len(ranked), limit=kept, remedy=remedy)
 
 
 @contextmanager

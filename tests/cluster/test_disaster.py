@@ -51,7 +51,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     """It waits for the database, which is down at first."""
     own_server.start()
     url = own_server.create_database("disaster")
-    config = {"keepalive-ttl": "3s"}
+    config = {"keepalive-ttl": "3s", "keepalive-stretch-max": "0s"}
     cluster = new_cluster(masters=3, executors=1, slots=2, metadata_url=url, master_config=config)
     client = cluster.client()
     ran, go = tmp_path / "ran", tmp_path / "go"

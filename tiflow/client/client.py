@@ -781,7 +781,7 @@ class Client:
         while not (progress := self._masters.call(api.MoveMetadata(to))).done:
             on_progress(progress)
 
-    def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 10.0) -> HoldInfo:
+    def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 15.0) -> HoldInfo:
         """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.
 
         A hold can be extended, but not ended early. The tasks of a machine that dies meanwhile wait for its end.

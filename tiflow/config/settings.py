@@ -138,6 +138,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     data_dir: str = "./data/master"
     keepalive_ttl: str = "5s"
     keepalive_interval: str = "500ms"
+    keepalive_stretch_max: str = "6s"
     raft: RaftSettings = RaftSettings()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
@@ -153,6 +154,10 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     @property
     def keepalive_interval_ms(self) -> int:
         return parse_duration_ms(self.keepalive_interval, "keepalive-interval")
+
+    @property
+    def keepalive_stretch_max_ms(self) -> int:
+        return parse_duration_ms(self.keepalive_stretch_max, "keepalive-stretch-max", 0)
 
 
 class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

@@ -10,12 +10,13 @@ if TYPE_CHECKING:
     from tiflow.config.settings import MasterConfig, RaftSettings
 
 VOTE_RETRY_MS = 300
+TTL_PER_STRETCH = 4  #: see `tiflow.master.leases`; part of the session protocol
 
 
 def timings(config: "MasterConfig") -> list[tuple[str, int, str]]:
     """Return (name, milliseconds, meaning) of all durations, for `tiflow master --print-timings`."""
     raft = config.raft
-    ttl_ms = config.keepalive_ttl_ms
+    ttl_ms, stretch_ms = config.keepalive_ttl_ms, config.keepalive_stretch_max_ms
     return [
         ("raft.heartbeat", raft.heartbeat_ms, "the leader contacts its followers"),
         (
@@ -31,8 +32,13 @@ def timings(config: "MasterConfig") -> list[tuple[str, int, str]]:
         ),
         ("raft.leader-fallback", raft.leader_fallback_ms, "a leader without answers from a majority steps down"),
         ("keepalive-interval", config.keepalive_interval_ms, "an executor sends a heartbeat to the leader"),
-        ("keepalive-interval, stretched", ttl_ms // 4, "... at most, with many executors"),
+        (
+            "keepalive-interval, stretched",
+            config.keepalive_interval_ms + stretch_ms,
+            "... at most, with many executors",
+        ),
         ("keepalive-ttl", ttl_ms, "an executor without an answer kills its tasks"),
+        ("keepalive-ttl, stretched", ttl_ms + TTL_PER_STRETCH * stretch_ms, "... at most, with many executors"),
         (
             "lease as the leader sees it",
             ttl_ms * 11 // 10 + 500,
@@ -56,6 +62,7 @@ def check_timings(config: "MasterConfig", where: Where) -> None:
         "raft.leader-fallback": (raft.leader_fallback, 50, 120_000),
         "keepalive-ttl": (config.keepalive_ttl, 500, 3_600_000),
         "keepalive-interval": (config.keepalive_interval, 10, 600_000),
+        "keepalive-stretch-max": (config.keepalive_stretch_max, 0, 30_000),
     }
     ms = {key: parse_duration_ms(text, where(key), low, high) for key, (text, low, high) in limits.items()}
 

@@ -10,6 +10,7 @@ If the executor cannot reach the leader, another master relays the stream until 
 import asyncio
 import contextlib
 from collections.abc import Iterable, Mapping
+from math import ceil
 from random import Random
 from typing import Any, TypeAlias
 
@@ -24,6 +25,7 @@ from tiflow.eventloop import Wakeup
 from tiflow.exec import convert, journal, reporter
 from tiflow.exec.agent import LARGE_BACKLOG, Agent
 from tiflow.exec.journal import Journal
+from tiflow.exec.pace import Pace
 from tiflow.exec.runner import Runner, now
 from tiflow.ids import new_uid
 from tiflow.rpc import tiflow_pb2 as pb
@@ -31,10 +33,7 @@ from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.rpc.tls import Tls, open_aio_channel
 from tiflow.spec.rules import check_id
 
-BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.25
-CONNECT_S_MAX = 1.0
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
-WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
 PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
 UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
 GOODBYE_S_MAX = 0.5
@@ -43,7 +42,6 @@ KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leade
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
 BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
-TTL_S_DEFAULT = 5.0  #: until a leader has sent its TTL
 #: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
 GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
 MESSAGE_BYTES_MAX = 16 << 20
@@ -131,8 +129,7 @@ class Session:
         self._incarnation = 0
         self._cluster_id = ""
         self._term = 0  #: highest known term
-        self._ttl_s = TTL_S_DEFAULT
-        self._keepalive_s = 0.5
+        self._pace = Pace()
         self._logged: dict[str, str] = {}  #: master → last logged reason of a failed connection
         self._explained: dict[str, tuple[str, str]] = {}  #: master → gRPC's error details, and their explanation
         self._seq = 0  #: number of the last heartbeat
@@ -172,7 +169,8 @@ class Session:
                     self._unreachable[address] = now()
                     turn += masters[turn % len(masters)] == address  # try another one first
             if not self._closing:
-                await asyncio.sleep(self._backoff_s(failures))
+                left_s = self._lease_left_s()
+                await asyncio.sleep(self._pace.backoff_s(self._rng, failures, left_s, knows_leader=bool(self._hint)))
 
     def _log_failure(self, address: str, reason: str, failures: int) -> None:
         """Log a failed connection; after FAILURES_USUAL, which an election can cause, as a warning."""
@@ -194,9 +192,8 @@ class Session:
                     await asyncio.sleep(0.005)
         return not self._agent.outbox
 
-    def _backoff_s(self, failures: int) -> float:
-        ceiling = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(failures, 5))
-        return self._rng.uniform(BACKOFF_S_MIN, ceiling)
+    def _lease_left_s(self) -> float:
+        return max(0.0, self._agent.lease_until - now())
 
     async def _start_incarnation(self) -> None:
         """Start a new incarnation after the lease has expired and everything is killed.
@@ -226,7 +223,7 @@ class Session:
     async def _connect(self, address: str) -> None:
         async with self._open(address) as channel:
             try:
-                async with asyncio.timeout(CONNECT_S_MAX):
+                async with asyncio.timeout(self._pace.connect_s_max):
                     await _connected_or_failed(channel)
                 stream = SessionsStub(channel).Session()
                 try:
@@ -234,6 +231,7 @@ class Session:
                 finally:
                     stream.cancel()
             except TimeoutError:
+                self._pace.take_timeout()
                 raise _Unreachable("no connection") from None
             except grpc.aio.AioRpcError as error:
                 raise _Unreachable(await self._explain(address, error.code().name, error.details() or "")) from None
@@ -255,7 +253,7 @@ class Session:
         hello.unreachable[:] = self._hello().unreachable
         for message in reporter.final_report(hello, batches):
             await stream.write(message)
-        async with asyncio.timeout(WELCOME_S_MAX):
+        async with asyncio.timeout(self._pace.welcome_s_max):
             while (answer := await stream.read()) is not grpc.aio.EOF:
                 match answer.WhichOneof("body"):
                     case "events_ack":
@@ -275,7 +273,7 @@ class Session:
             await self._send_old_journal(address, stream, hello, batches)
         self._sent.clear()
         await stream.write(pb.ExecutorMessage(hello=self._hello()))
-        async with asyncio.timeout(WELCOME_S_MAX):
+        async with asyncio.timeout(self._pace.welcome_s_max):
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
         receiving = asyncio.create_task(self._receive(stream))
@@ -350,8 +348,7 @@ class Session:
             self._unreachable.clear()
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
-        self._ttl_s = welcome.ttl_ms / 1_000
-        self._keepalive_s = welcome.keepalive_ms / 1_000
+        self._pace = Pace.of(welcome)
         # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
@@ -381,8 +378,9 @@ class Session:
         """Send heartbeats and reports, first the unacknowledged batches of the previous stream."""
         for batch in list(self._agent.outbox.in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
-        beat_at = kept_at = status_at = now()
-        held_at = beat_at + HELD_BEATS * self._keepalive_s  # the hello has them
+        kept_at = status_at = now()
+        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
+        last_beat_at = float("-inf")
         sent_draining = False
         members = self._runner.members
         while True:
@@ -390,10 +388,10 @@ class Session:
                 sent_draining = True
                 await stream.write(pb.ExecutorMessage(draining=pb.Draining()))
             if now() >= held_at:
-                held_at = now() + HELD_BEATS * self._keepalive_s
+                held_at = now() + HELD_BEATS * self._pace.interval_s
                 await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
-            if now() >= beat_at or self._sent_unhealthy != self._agent.unhealthy:
-                beat_at = now() + self._keepalive_s
+            if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
+                last_beat_at = now()
                 self._sent_unhealthy = self._agent.unhealthy
                 await self._send_heartbeat(stream)
             if now() >= kept_at:
@@ -406,6 +404,7 @@ class Session:
                 status_at = now() + STATUS_S
                 for report in members.take_reports():
                     await stream.write(pb.ExecutorMessage(report=report))
+            beat_at = last_beat_at + self._pace.interval_s
             wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
             if outbox.sendable and not self._agent.lapsed:
                 flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
@@ -429,13 +428,13 @@ class Session:
         self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
+        beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:
         """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
-        silence_s_max = max(2.5 * self._keepalive_s, self._ttl_s / 4)
-        while now() - self._received_at <= silence_s_max:  # noqa: ASYNC110  there is no event to wait for
-            await asyncio.sleep(self._keepalive_s)
+        while now() - self._received_at <= self._pace.silence_s_max:  # noqa: ASYNC110  there is no event to wait for
+            await asyncio.sleep(self._pace.keepalive_s)
         self._hint = ""
         raise _Unreachable("the leader does not respond")
 
@@ -446,7 +445,7 @@ class Session:
             self._unreachable[leader] = now()
             async with self._open(leader) as channel:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(CONNECT_S_MAX):
+                    async with asyncio.timeout(self._pace.connect_s_max):
                         await _connected_or_failed(channel)
                 if channel.get_state() is grpc.ChannelConnectivity.READY:
                     raise _Redirect(leader)
@@ -473,7 +472,8 @@ class Session:
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
                     self._hold.CopyFrom(message.lease_grant.hold)
-                    self._runner.do(self._agent.grant(sent + max(self._ttl_s, self._hold.ttl_ms / 1_000), now()))
+                    self._runner.do(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
+                    self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
             case "assignments":
                 self._check_term(message.assignments.term)
@@ -545,6 +545,6 @@ class Session:
             if self._refused_since is None:
                 self._refused_since = now()
                 log.warning("executor_name_taken", name=self._identity.name, reason=refused.reason)
-            if now() - self._refused_since < self._ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
+            if now() - self._refused_since < self._pace.ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
                 raise _Disconnect(refused.reason)
         raise error_type(refused.reason)

@@ -188,7 +188,7 @@ class ClusterService:
         sessions, now_ms = self._jobs.leader.sessions, self._proposer.now_ms()
         return [
             executor_info(state, executor, sessions.get(executor.uid), now_ms)
-            for executor in sorted(state.executors.values(), key=lambda executor: executor.name)
+            async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]
 
     async def drain_executor(self, request: api.DrainExecutor, caller: Caller) -> ExecutorInfo:

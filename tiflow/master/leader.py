@@ -37,6 +37,7 @@ from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
 from tiflow.master.session import Session, revoked_tasks
+from tiflow.master.turns import Turns
 from tiflow.master.waits import Waits
 from tiflow.master.watchers import Watchers
 from tiflow.raft.node import RaftNode
@@ -67,6 +68,8 @@ MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their st
 BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
 SILENT_S = 3.0  #: an executor without a heartbeat for this time may be dead, although its lease has not expired
 GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
+GATHER_PER_STRETCH = 0.04  #: this part of the stretch is added to it, at most half of the configured interval
+EXPIRED_AT_ONCE = 32  #: executors that are expired between two plans
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
 
@@ -93,6 +96,7 @@ class Leader:
         masters: tuple[str, ...],
         archive: Archive,
         channels: Channels,
+        stretch_s_max: float = 0.0,
         paused: Callable[[], bool] = lambda: False,
         trusts_clock: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -105,7 +109,8 @@ class Leader:
         self._keepalive_s = keepalive_s
         self._masters = masters
         self._archive = archive
-        self._leases = Leases(ttl_s)
+        self._leases = Leases(ttl_s, stretch_s_max)
+        self._turns = Turns()
         self.hold = HoldTimer(self._leases)
         self.clients = Clients(asyncio.get_running_loop().time)
         self.waits = Waits(raft.cluster_id, asyncio.get_running_loop().time)
@@ -116,7 +121,7 @@ class Leader:
         self._paused = paused
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._faults = Faults(proposer)
-        self._grants: list[tuple[Session, int, pb.Hold | None]] = []
+        self._grants: list[tuple[Session, pb.LeaseGrant]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn)
@@ -133,10 +138,7 @@ class Leader:
 
     async def run(self) -> None:
         """Lead until canceled, or until leadership is found to be lost."""
-        now_s = asyncio.get_running_loop().time()
-        for executor in self._machine.state.executors.values():
-            if executor.alive:
-                self._leases.grant(executor.uid, executor.incarnation, now_s)
+        self._leases.begin_term(self._machine.state, asyncio.get_running_loop().time())
         self.clients.begin_term(self._machine.state)
         try:
             async with asyncio.TaskGroup() as group:
@@ -148,8 +150,9 @@ class Leader:
         except* TiflowError as errors:
             log.info("leadership_ended", term=self.term, reason=str(errors.exceptions[0]))
         finally:
+            redirect = _redirect(self._raft)
             for session in list(self.sessions.values()):
-                session.close(_redirect(self._raft))
+                session.close(redirect)
             self.sessions.clear()
             for task in list(self._tasks):
                 task.cancel()
@@ -176,7 +179,7 @@ class Leader:
             now_ms = self._proposer.now_ms()
             expired = [
                 (uid, incarnation)
-                for uid, incarnation in self._leases.expired(loop.time())
+                for uid, incarnation in self._leases.expired(loop.time())[:EXPIRED_AT_ONCE]
                 if not self._forget_stale_lease(uid, incarnation)
             ]
             for command in due(state, expired, now_ms, self.clients.expired(state)):
@@ -223,9 +226,9 @@ class Leader:
 
     def _placement_delay_ms(self, now_ms: int) -> int:
         """Return how long placement must still wait: executors of the lost cluster may still run the restored
-        jobs."""
+        jobs. Their number is not known."""
         state = self._machine.state
-        return state.restored_at_ms + int(self._leases.duration_s * 1_000) - now_ms if state.restored_from else 0
+        return state.restored_at_ms + int(self._leases.duration_s_max * 1_000) - now_ms if state.restored_from else 0
 
     def _is_placement_paused(self) -> bool:
         return self._paused() or self._placement_delay_ms(self._proposer.now_ms()) > 0
@@ -312,21 +315,20 @@ class Leader:
                 session = Session(hello.uid, hello.incarnation, self.term)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
-        now_s = asyncio.get_running_loop().time()
         executor = self._machine.state.executors.get(hello.uid)
         if hello.incarnation:
             known = executor is not None and executor.alive and executor.incarnation == hello.incarnation
-            if not known or not self._leases.grant(hello.uid, hello.incarnation, now_s):
+            if not known or not self._renew(hello.uid, hello.incarnation):
                 session = Session(hello.uid, hello.incarnation, self.term)
                 session.close(pb.LeaderMessage(expired=pb.Expired()))
                 return session
             assert executor is not None
         else:
             executor = await self._register(hello)
-            self._leases.grant(executor.uid, executor.incarnation, asyncio.get_running_loop().time())
+            self._renew(executor.uid, executor.incarnation)
         if (old := self.sessions.pop(hello.uid, None)) is not None:
             old.close()
-        session = Session(executor.uid, executor.incarnation, self.term, executor.name)
+        session = Session(executor.uid, executor.incarnation, self.term, executor.name, self._turns)
         session.draining, session.relay, session.merges = hello.draining, relay, hello.reads_more
         self.sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
@@ -336,6 +338,13 @@ class Leader:
         )
         self.wake()
         return session
+
+    @property
+    def _stretch_ms(self) -> int:
+        return self._leases.stretch_ms(self._machine.state)
+
+    def _renew(self, uid: str, incarnation: int) -> bool:
+        return self._leases.grant(uid, incarnation, asyncio.get_running_loop().time(), self._stretch_ms)
 
     def _open_final_report(self, hello: pb.Hello) -> Session:
         """Open a session for the final report of a dead executor: its last results, then a goodbye that ends the
@@ -394,6 +403,7 @@ class Leader:
                     term=self.term,
                     ttl_ms=int(self._ttl_s * 1_000),
                     keepalive_ms=int(self._keepalive_s * 1_000),
+                    stretch_ms=self._stretch_ms,
                     masters=self._masters,
                     unknown=sorted(held - {p.id for p in placements}),
                 )
@@ -415,18 +425,14 @@ class Leader:
 
     async def read_session(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
         """Process the messages of an executor until its stream ends."""
-        loop = asyncio.get_running_loop()
         pending: set[asyncio.Task[None]] = set()
         async for message in messages:
+            await self._turns.wait()
             if session.closed:
                 return
             kind = message.WhichOneof("body")
             if kind == "heartbeat":
-                session.take_heartbeat(message.heartbeat, loop.time())
-                if self._leases.grant(session.executor_uid, session.incarnation, loop.time()):
-                    hold = self.hold.grant(self._machine.state, loop.time())
-                    self._grants.append((session, message.heartbeat.seq, hold))
-                    self._grants_wait.set()
+                self._take_heartbeat(session, message.heartbeat)
             elif kind == "events":
                 if len(pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
                     await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
@@ -450,10 +456,19 @@ class Leader:
                     await self._expire_session(session)
                 return
 
+    def _take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
+        now_s = asyncio.get_running_loop().time()
+        session.take_heartbeat(beat, now_s)
+        if self._renew(session.executor_uid, session.incarnation):
+            self._leases.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
+            hold = self.hold.grant(self._machine.state, now_s)
+            grant = pb.LeaseGrant(seq=beat.seq, term=self.term, hold=hold, stretch_ms=self._stretch_ms)
+            self._grants.append((session, grant))
+            self._grants_wait.set()
+
     def job_deleted(self, uid: int) -> None:
         """Tell executors to remove the data of a job. An executor that misses the message asks later (`Kept`)."""
-        for session in self.sessions.values():
-            self._send_deleted(session, [uid])
+        self._spawn(self.orders.send_deleted(pb.Deleted(job_uids=[uid])))
 
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
         for start in range(0, len(uids), KEPT_AT_ONCE):
@@ -461,15 +476,11 @@ class Leader:
                 deleted = await self._archive.deleted(list(uids[start : start + KEPT_AT_ONCE]))
             except TiflowError:
                 return  # archived jobs are only in the database; the executor asks again
-            self._send_deleted(session, deleted)
+            if deleted:
+                session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=deleted)))
             await asyncio.sleep(WAIT_MIN_S)
             if session.closed:
                 return
-
-    @staticmethod
-    def _send_deleted(session: Session, uids: list[int]) -> None:
-        if uids:
-            session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=uids)))
 
     async def _expire_session(self, session: Session) -> None:
         reason = "its agent died and its tasks were killed" if session.final_report else "it was shut down"
@@ -544,13 +555,15 @@ class Leader:
         and replaced must not renew a lease that its successor lets expire."""
         while True:
             await self._grants_wait.wait()
-            await asyncio.sleep(GRANT_GATHER_S)
+            await asyncio.sleep(
+                GRANT_GATHER_S + min(GATHER_PER_STRETCH * self._stretch_ms / 1_000, self._keepalive_s / 2)
+            )
             self._grants_wait.clear()
             grants, self._grants = self._grants, []
             await self._raft.barrier()
             wall_ms = self._proposer.wall_ms()
-            for session, seq, hold in grants:
-                grant = pb.LeaseGrant(seq=seq, term=self.term, wall_ms=wall_ms, hold=hold)
+            for session, grant in grants:
+                grant.wall_ms = wall_ms
                 session.send(pb.LeaderMessage(lease_grant=grant))
 
 

@@ -219,6 +219,7 @@ class _Master:
             self.proposer,
             ttl_s=parse_duration_ms(self.config.keepalive_ttl, "keepalive-ttl") / 1_000,
             keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
+            stretch_s_max=self.config.keepalive_stretch_max_ms / 1_000,
             masters=tuple(member.address for member in self.members),
             archive=archive,
             channels=self.channels,

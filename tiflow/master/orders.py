@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from tiflow.framework.port import DRAINED, PAUSED, UPDATED
 from tiflow.master.faults import Faults
+from tiflow.master.leases import SMALL_CLUSTER
 from tiflow.master.session import Session, revoked_tasks
+from tiflow.master.slices import in_slices
 from tiflow.master.task_times import is_small
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
@@ -48,6 +50,7 @@ class Orders:
         self._faults = faults
         self._spawn = spawn
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
+        self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
         self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
         self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
         self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
@@ -64,10 +67,9 @@ class Orders:
                 self.assign(session, placements)
 
     def assign(self, session: Session, placements: Iterable[Placement]) -> None:
-        placements = list(placements)
-        session.jobs.update(placement.uid for placement in placements)
         assignments = []
         for placement in placements:
+            self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
             try:
                 assignments.append(assignment(self._machine.state, placement))
             except Exception as error:  # noqa: BLE001  the error affects only this job
@@ -80,11 +82,23 @@ class Orders:
         misses the message ends them after a long idle time."""
         while changed := self._machine.state.changed_since(self._sent_revision, CHANGED_RECORDS_MAX):
             self._sent_revision = changed[-1].mod_revision
-            uids = {record.uid for record in changed if isinstance(record, Deleted) or record.ended_at_ms}
-            for session in self._sessions.values():
-                if ended := session.jobs & uids:
-                    session.jobs -= ended
-                    session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=sorted(ended))), urgent=False)
+            ended: dict[str, list[int]] = {}
+            for uid in {record.uid for record in changed if isinstance(record, Deleted) or record.ended_at_ms}:
+                for executor in self._executors_of.pop(uid, ()):
+                    ended.setdefault(executor, []).append(uid)
+            if ended:
+                self._spawn(self._send_ended(ended))
+
+    async def _send_ended(self, ended: dict[str, list[int]]) -> None:
+        async for executor in in_slices(list(ended)):
+            if session := self._sessions.get(executor):
+                session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=sorted(ended[executor]))), urgent=False)
+
+    async def send_deleted(self, deleted: pb.Deleted) -> None:
+        """Tell all executors to remove data. In a large cluster, the message waits for their next lease."""
+        send = Session.queue if len(self._sessions) > SMALL_CLUSTER else Session.send
+        async for session in in_slices(list(self._sessions.values())):
+            send(session, pb.LeaderMessage(deleted=deleted))
 
     def drop_groups(self, uid: int, groups: list[str]) -> None:
         """Tell executors soon to remove the data of some groups. An executor that misses the message keeps it until
@@ -97,8 +111,7 @@ class Orders:
         await asyncio.sleep(DROP_DELAY_S)
         dropped, self._dropped = self._dropped, {}
         for uid, groups in dropped.items():
-            for session in self._sessions.values():
-                session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=[uid], groups=groups)))
+            await self.send_deleted(pb.Deleted(job_uids=[uid], groups=groups))
 
     def revoke(self, now_ms: int) -> None:
         """Tell executors which tasks to stop. Call this only when all earlier placements have been dispatched:

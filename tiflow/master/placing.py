@@ -4,20 +4,24 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
+from math import ceil
+from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
 
 from tiflow.errors import TiflowError
 from tiflow.master.faults import Faults
+from tiflow.master.leases import SMALL_CLUSTER
 from tiflow.master.orders import Orders
 from tiflow.master.proposer import Proposer
+from tiflow.master.sampling import SAMPLE_MAX, Sampler, run_anywhere, tasks_for_sample
 from tiflow.master.session import Session
 from tiflow.master.task_times import TaskTimes
 from tiflow.sched.commands import PlaceTasks, TaskEvents
 from tiflow.sched.explain import explain
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group, Job
+from tiflow.sched.model import Group, Job, group_spec
 from tiflow.sched.plan import first_places, plan
 from tiflow.sched.plan_budget import Looks
 from tiflow.sched.room import room_max
@@ -25,6 +29,9 @@ from tiflow.sched.tasks import reusable_slots
 from tiflow.spec.views import Explanation
 
 TASKS_PER_PLAN_MAX = 10_000
+PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own
+#: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
+PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
 
 
 class Placing:
@@ -50,7 +57,13 @@ class Placing:
         self._is_paused = is_paused
         self._spawn = spawn
         self._looks = Looks()
+        self._sampler = Sampler(sessions)
+        self._paused_until_s = 0.0  #: see PAUSE_FACTOR
         self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
+
+    @property
+    def _is_large(self) -> bool:
+        return len(self._sessions) > SMALL_CLUSTER
 
     def targets(self) -> dict[str, int]:
         """Return the executors that can take tasks now, and how many tasks each may have in total. Executors that are
@@ -61,7 +74,7 @@ class Placing:
         able = {
             uid: room_max(state, executors[uid])
             for uid, session in self._sessions.items()
-            if uid in executors and not (session.draining or session.unhealthy or session.congested)
+            if uid in executors and session.takes_tasks
         }
         if not state.failures:
             return able
@@ -77,10 +90,22 @@ class Placing:
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
-        return PlaceTasks(tuple(plan(state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks)))
+        tasks = tasks_for_sample(state) if self._is_large else 0
+        if tasks and (sample := self._sampler.targets(state, tasks, now_ms)):
+            share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
+            if places := plan(state, now_ms, sample, share, self._backlog):
+                return PlaceTasks(tuple(places))
+        began_s = monotonic()
+        places = plan(state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks)
+        if self._is_large:
+            self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
+        return PlaceTasks(tuple(places))
 
     async def place(self, now_ms: int) -> bool:
         """Place all tasks that can be placed now. Return whether to plan again immediately."""
+        if (pause_s := self._paused_until_s - monotonic()) > 0:
+            await asyncio.sleep(pause_s)
+            now_ms = self._proposer.now_ms()
         async with self._lock:
             self._orders.revoke(now_ms)
             if not self._machine.state.waiting or self._is_paused():
@@ -117,12 +142,17 @@ class Placing:
         """Commit a plan and dispatch its tasks. Return whether any task was placed."""
         if not command.places:
             return False
-        replies = await self._faults.propose(
-            command.places, lambda places: replace(command, places=places), lambda place: place.uid
-        )
-        placed = tuple(chain.from_iterable(replies))
-        self._orders.dispatch(placed)
-        return bool(placed)
+        size, any_placed = PLACES_PER_ENTRY_MAX if self._is_large else len(command.places), False
+        for at in range(0, len(command.places), size):
+            replies = await self._faults.propose(
+                command.places[at : at + size],
+                lambda places: replace(command, places=places),
+                lambda place: place.uid,
+            )
+            placed = tuple(chain.from_iterable(replies))
+            self._orders.dispatch(placed)
+            any_placed |= bool(placed)
+        return any_placed
 
     def place_new(self, job: Job | None, groups: Iterable[Group]) -> None:
         """Place the first tasks of new groups in the log entry that adds the groups; see `_place_with`.
@@ -134,10 +164,19 @@ class Placing:
             return
 
         def first() -> PlaceTasks:
-            places = first_places(self._machine.state, job, groups, self.targets())
+            new = list(groups)
+            places = first_places(self._machine.state, job, new, self._first_targets(job, new))
             return PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token)
 
         self._place_with(first)
+
+    def _first_targets(self, job: Job, groups: list[Group]) -> dict[str, int]:
+        if not self._is_large:
+            return self.targets()
+        tasks = sum(group.count for group in groups)
+        if tasks > SAMPLE_MAX or not run_anywhere(group_spec(job, group) for group in groups):
+            return {}  # the next plan places them
+        return self._sampler.targets(self._machine.state, tasks, self._proposer.now_ms())
 
     def place_next(self, ended: TaskEvents) -> None:
         """Place waiting tasks in the slots that these events free, in the same log entry; see `_place_with`."""
@@ -151,7 +190,7 @@ class Placing:
             now_ms, targets, ending = self._proposer.now_ms(), self.targets(), {ended.executor: count}
             return PlaceTasks(tuple(plan(state, now_ms, targets, count, lambda uid, group: 0, self._looks, ending)))
 
-        if self._machine.state.waiting:
+        if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports
             self._place_with(following)
 
     def _place_with(self, make: Callable[[], PlaceTasks]) -> None:

@@ -10,7 +10,7 @@ from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Placement
-from tiflow.sched.rebalance import members_per_executor, worker_to_move
+from tiflow.sched.rebalance import members_per_executor, search_worker_to_move
 from tiflow.spec.model import Millis
 
 ROUND_S = 1.0  #: time between two moves, at least
@@ -47,11 +47,13 @@ class Rebalancing:
         state = self._machine.state
         if not state.framework or not (arrivals := self._arrivals()):
             return None
-        members = members_per_executor(state)
+        members, targets = members_per_executor(state), self._placing.targets()
         for uid in list(state.framework):
             job = state.job_of(uid)
-            if job is not None and (found := worker_to_move(state, job, self._placing.targets(), arrivals, members)):
-                return found
+            for found in search_worker_to_move(state, job, targets, arrivals, members) if job else ():
+                if found is not None:
+                    return found
+                await asyncio.sleep(0)
             await asyncio.sleep(0)
         return None
 

@@ -13,12 +13,14 @@ from tiflow.master.leader import LeaseNotEnded
 from tiflow.master.relay import Relay
 from tiflow.master.requests import Api, Caller
 from tiflow.master.service import Service
+from tiflow.master.turns import Turns
 from tiflow.rpc import channel, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
 from tiflow.rpc.callers import Callers, was_forwarded
 
+OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
     *channel.SERVER_OPTIONS,
@@ -84,6 +86,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     def __init__(self, service: Service, relay: Relay, callers: Callers) -> None:
         self._service = service
         self._relay = relay
+        self._turns = Turns(OPENED_AT_ONCE)
         self._callers = callers
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
@@ -91,6 +94,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         if first is None or first.WhichOneof("body") != "hello":
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
+        await self._turns.wait()  # all executors come at once after an election
         caller = self._callers.name(context)
         try:
             leader = self._service.leader

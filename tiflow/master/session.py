@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 import structlog
 
 from tiflow.clock import OFFSET_MS_MAX
+from tiflow.master.turns import Turns
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Placement
 from tiflow.sched.tasks import runs
@@ -24,7 +25,11 @@ class Session:
     """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
     begins with the complete state (`Hello`)."""
 
-    def __init__(self, executor_uid: str, incarnation: int, term: int, name: str = "") -> None:
+    def __init__(
+        self, executor_uid: str, incarnation: int, term: int, name: str = "", turns: Turns | None = None
+    ) -> None:
+        """`turns`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
+        self._turns = turns or Turns()
         self.name = name
         self.executor_uid = executor_uid
         self.incarnation = incarnation
@@ -38,7 +43,6 @@ class Session:
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
         self.hold = 0  #: revision of the hold that the executor has confirmed
-        self.jobs: set[int] = set()  #: uids of unfinished jobs whose tasks were sent to this executor
         self.final_report = False  #: whether the session only delivers the final report of a dead executor
         self._mismatched: set[int] = set()  #: ids of placements; see `matches`
         self._outbox: list[pb.LeaderMessage] = []
@@ -53,6 +57,10 @@ class Session:
     def congested(self) -> bool:
         """Whether the executor reads so slowly that it should get only necessary messages."""
         return self._unsent_bytes > UNSENT_BYTES_MAX
+
+    @property
+    def takes_tasks(self) -> bool:
+        return not (self.draining or self.unhealthy or self.congested)
 
     def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
         """Record what a heartbeat says about the executor."""
@@ -72,8 +80,16 @@ class Session:
         return before.isdisjoint(self._mismatched)
 
     def send(self, message: pb.LeaderMessage, *, urgent: bool = True) -> None:
-        """Queue a message. If the queue is full, close the session: the executor reconnects and receives its complete
-        state."""
+        """Send a message at once, or within DELAY_S."""
+        self.queue(message)
+        if urgent or not self.merges:
+            self._flush()
+        elif self._delay is None:
+            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self._flush)
+
+    def queue(self, message: pb.LeaderMessage) -> None:
+        """Queue a message until the next one is sent. If the queue is full, close the session: the executor
+        reconnects and receives its complete state."""
         if self.closed:
             return
         if len(self._outbox) >= OUTBOX_MAX:
@@ -83,10 +99,9 @@ class Session:
             return
         self._outbox.append(message)
         self._unsent_bytes += message.ByteSize()
-        if urgent or not self.merges:
-            self._ready.set()
-        elif self._delay is None:
-            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self._ready.set)
+
+    def _flush(self) -> None:
+        self._turns.call(self._ready.set)
 
     def close(self, last: pb.LeaderMessage | None = None) -> None:
         """End the stream after all queued messages and `last`."""
@@ -94,7 +109,7 @@ class Session:
             self._outbox.append(last)
             self._unsent_bytes += last.ByteSize()
         self.closed = True
-        self._ready.set()
+        self._flush()
 
     async def messages(self) -> AsyncIterator[pb.LeaderMessage]:
         """Yield the messages to write to the stream, until the session is closed and its queue is empty."""

@@ -99,18 +99,20 @@ class Hello(_message.Message):
     def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: _Optional[bool] = ..., draining: _Optional[bool] = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: _Optional[bool] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold")
+    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     UNHEALTHY_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
     CLOCK_OFFSET_MS_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
+    LEASE_LEFT_MS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
     stuck: str
     clock_offset_ms: int
     hold: int
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ...) -> None: ...
+    lease_left_ms: int
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
     __slots__ = ("placement", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes")
@@ -278,7 +280,7 @@ class Member(_message.Message):
     def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from")
+    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -288,6 +290,7 @@ class Welcome(_message.Message):
     UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FROM_FIELD_NUMBER: _ClassVar[int]
+    STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     term: int
@@ -297,7 +300,8 @@ class Welcome(_message.Message):
     unknown: _containers.RepeatedScalarFieldContainer[int]
     replaces: str
     relayed_from: str
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ...) -> None: ...
+    stretch_ms: int
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative")
@@ -374,16 +378,18 @@ class EventsAck(_message.Message):
     def __init__(self, seq: _Optional[int] = ...) -> None: ...
 
 class LeaseGrant(_message.Message):
-    __slots__ = ("seq", "term", "wall_ms", "hold")
+    __slots__ = ("seq", "term", "wall_ms", "hold", "stretch_ms")
     SEQ_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
+    STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     term: int
     wall_ms: int
     hold: Hold
-    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ...) -> None: ...
+    stretch_ms: int
+    def __init__(self, seq: _Optional[int] = ..., term: _Optional[int] = ..., wall_ms: _Optional[int] = ..., hold: _Optional[_Union[Hold, _Mapping]] = ..., stretch_ms: _Optional[int] = ...) -> None: ...
 
 class Hold(_message.Message):
     __slots__ = ("revision", "ttl_ms", "masters")

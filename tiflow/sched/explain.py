@@ -38,12 +38,14 @@ def explain(
     """
     job = state.job_of(uid)
     groups = [group for group in state.groups_of(job) if group.waiting] if job else []
-    alive = [executor for executor in state.executors.values() if executor.alive]
+    if not groups:
+        return
+    alive = [state.executors[one] for one in state.names.values()]
     rooms = {executor.uid: Room.of(state, executor, targets.get(executor.uid, _ALL)) for executor in alive}
     depth = no_backlog_for_members(state, depth)
     if any(depth(uid, group.name) for group in groups):
         hold_slots(state, rooms.values(), depth)
-    workers = workers_by_kind(state, job) if job and groups else {}
+    workers = workers_by_kind(state, job) if job else {}
     for group in groups:
         assert job is not None
         demand = Demand(state, job, group, depth(uid, group.name), workers)

@@ -16,7 +16,7 @@ def record_crash(draft: Draft, executor: Executor, reason: str) -> None:
     """Count a failure of an executor whose process died or whose lease expired."""
     suspects = [placement for placement in draft.state.placements_on(executor.uid) if placement.suspect]
     only_here = all(set(placement.lost_on) == {executor.uid} for placement in suspects)
-    others = any(one.alive and one.uid != executor.uid for one in draft.state.executors.values())
+    others = any(uid != executor.uid for uid in draft.state.names.values())
     if not suspects or (only_here and others):
         _fail(draft, executor, reason, _failures(draft, executor).count + 1)
 

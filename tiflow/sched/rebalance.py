@@ -9,7 +9,7 @@ placement.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from tiflow.sched.candidates import Candidates, Demand, rooms, workers_by_kind
 from tiflow.sched.model import Executor, Job, Placement
@@ -25,10 +25,11 @@ def members_per_executor(state: State) -> Counter[str]:
     return Counter(row.executor for uid in state.framework for row in state.placements_of(uid))
 
 
-def worker_to_move(
+def search_worker_to_move(
     state: State, job: Job, targets: Mapping[str, int], arrivals: Mapping[str, Millis], members: Counter[str]
-) -> Placement | None:
-    """Return the placement of a worker that would be placed better if it were stopped now; None: there is none.
+) -> Iterator[Placement | None]:
+    """Yield the placement of a worker that would be placed better if it were stopped now, if there is one. Yield None
+    before each step that costs O(executors), so that the caller can pause.
 
     Args:
         targets: See `plan`.
@@ -36,7 +37,7 @@ def worker_to_move(
         members: See `members_per_executor`.
     """
     if job.closed or job.paused or not arrivals:
-        return None
+        return
     workers, newest_at_ms = workers_by_kind(state, job), max(arrivals.values())
 
     def crowding(demand: Demand, executor: Executor) -> tuple[int, int, int]:
@@ -52,12 +53,13 @@ def worker_to_move(
     movable.sort(key=lambda one: crowding(one[0], one[1]))
     most_crowded = {(one[0].spread, one[0].constraint): one for one in movable if one[0].even}
     for demand, source, row in list(most_crowded.values())[-TRIALS_MAX:]:
+        yield None
         demand.spread.add(source, -1)
         in_zone, siblings, others = crowding(demand, source)
         for target, _ in Candidates(rooms(state, targets, {source.uid: 1}), STEPS_MAX).allocate(demand, 1):
             demand.spread.add(target, -1)
             is_newer = arrivals.get(target.uid, 0) > row.placed_at_ms
             if is_newer and crowding(demand, target) < (in_zone, siblings, others - 1):
-                return row
+                yield row
+                return
         demand.spread.add(source, 1)
-    return None

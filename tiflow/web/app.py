@@ -31,6 +31,9 @@ def readiness(node: NodeStatus) -> tuple[bool, str]:
     return True, f"{node.role} in term {node.term}"
 
 
+CLOCKS_MAX = 100  #: processes of each kind whose clocks have a metric: those that differ most
+
+
 class MasterMetrics(Collector):
     """Metrics that are computed from the state at each request, so that no counters have to be maintained."""
 
@@ -89,7 +92,7 @@ class MasterMetrics(Collector):
         memory.add_metric([], state.counters.memory_peak_bytes)
         yield memory
         executors = GaugeMetricFamily("tiflow_executors", "Executors by state", labels=["state"])
-        alive = sum(executor.alive for executor in state.executors.values())
+        alive = len(state.names)
         executors.add_metric(["alive"], alive)
         executors.add_metric(["gone"], len(state.executors) - alive)
         yield executors
@@ -130,7 +133,7 @@ class ClockMetrics(Collector):
         text = "How far the clock of another process is ahead of this master's"
         family = GaugeMetricFamily("tiflow_clock_offset_seconds", text, labels=["kind", "peer"])
         for kind, offsets in self._offsets_ms().items():
-            for name, offset_ms in offsets.items():
+            for name, offset_ms in sorted(offsets.items(), key=lambda item: -abs(item[1]))[:CLOCKS_MAX]:
                 family.add_metric([kind, name], offset_ms / 1_000)
         yield family
 

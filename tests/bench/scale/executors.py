@@ -19,7 +19,6 @@ import gc
 import os
 import random
 import sys
-from contextlib import suppress
 from itertools import cycle
 from time import monotonic
 from typing import Any
@@ -29,6 +28,7 @@ import grpc.aio
 from tiflow import __version__
 from tiflow.connections import raise_file_limit
 from tiflow.exec import session as real
+from tiflow.exec.pace import Pace
 from tiflow.ids import new_uid
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
@@ -55,7 +55,7 @@ class SimulatedExecutor:
         self._hello.reads_more = True
         self._masters = cycle(masters)
         self._leader = ""
-        self._ttl_s, self._keepalive_s = real.TTL_S_DEFAULT, 0.5
+        self._pace = Pace()
         self._received_at = 0.0
         self._failures = self._seq = 0
         self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
@@ -72,18 +72,26 @@ class SimulatedExecutor:
     async def run(self) -> None:
         while True:
             address, self._leader = self._leader or next(self._masters), ""
-            with suppress(grpc.RpcError, asyncio.InvalidStateError, TimeoutError, ConnectionError):
+            try:
                 self._check_lease()
                 async with grpc.aio.insecure_channel(address, OPTIONS) as channel:
                     await self._run_stream(SessionsStub(channel).Session())
+            except TimeoutError:
+                self._pace.take_timeout()
+            except (grpc.RpcError, asyncio.InvalidStateError, ConnectionError):
+                pass
             self._failures += 1
             if not self._leader or self._failures > 1:
-                await asyncio.sleep(RNG.uniform(real.BACKOFF_S_MIN, real.BACKOFF_S_MAX))
+                left_s = self._lease_until - monotonic()
+                await asyncio.sleep(
+                    self._pace.backoff_s(RNG, self._failures, left_s, knows_leader=bool(self._leader))
+                )
 
     async def _run_stream(self, stream: Any) -> None:
         self._hello.held[:] = self._held()
-        async with asyncio.timeout(real.CONNECT_S_MAX + real.WELCOME_S_MAX):
+        async with asyncio.timeout(self._pace.connect_s_max):
             await stream.write(pb.ExecutorMessage(hello=self._hello))
+        async with asyncio.timeout(self._pace.welcome_s_max):
             self._handle(await stream.read())
         tasks = [asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream))]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -105,15 +113,16 @@ class SimulatedExecutor:
     async def _send(self, stream: Any) -> None:
         for batch in list(self._in_flight.values()):
             await stream.write(pb.ExecutorMessage(events=batch))
-        beats, beat_at, kept_at = 0, 0.0, 0.0
-        while monotonic() - self._received_at <= max(2.5 * self._keepalive_s, self._ttl_s / 4):
-            if monotonic() >= beat_at:
-                beats, beat_at = beats + 1, monotonic() + self._keepalive_s
+        beats, last_beat_at, kept_at = 0, float("-inf"), 0.0
+        while monotonic() <= self._received_at + self._pace.silence_s_max:
+            if monotonic() >= last_beat_at + self._pace.interval_s:
+                beats, last_beat_at = beats + 1, monotonic()
                 if beats % real.HELD_BEATS == 0:
                     await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._held())))
                 self._seq += 1
                 self._sent[self._seq] = monotonic()
-                await stream.write(pb.ExecutorMessage(heartbeat=pb.Heartbeat(seq=self._seq)))
+                left_ms = max(0, int((self._lease_until - monotonic()) * 1_000))
+                await stream.write(pb.ExecutorMessage(heartbeat=pb.Heartbeat(seq=self._seq, lease_left_ms=left_ms)))
             if monotonic() >= kept_at:
                 kept_at = monotonic() + real.KEPT_S
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept()))
@@ -122,13 +131,13 @@ class SimulatedExecutor:
                 batch = self._in_flight[self._seq] = pb.Events(seq=self._seq, events=self._events[:EVENTS_MAX])
                 del self._events[:EVENTS_MAX]
                 await stream.write(pb.ExecutorMessage(events=batch))
-            await self._wake.wait(max(0.0, beat_at - monotonic()))
+            wake_at = min(last_beat_at + self._pace.interval_s, self._received_at + self._pace.silence_s_max)
+            await self._wake.wait(max(0.0, wake_at - monotonic()))
 
     async def _receive(self, stream: Any) -> None:
         while True:
             self._handle(await stream.read())
-            if self._events:
-                self._wake.set()
+            self._wake.set()
 
     def _handle(self, message: Any) -> None:
         if message is grpc.aio.EOF:
@@ -159,14 +168,14 @@ class SimulatedExecutor:
 
     def _welcome(self, welcome: pb.Welcome) -> None:
         self._hello.cluster_id, self._hello.incarnation = welcome.cluster_id, welcome.incarnation
-        self._ttl_s, self._keepalive_s = welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000
+        self._pace = Pace.of(welcome)
         self._failures = 0
         for placement in welcome.unknown:
             self._running.pop(placement, None)
 
     def _renew(self, grant: pb.LeaseGrant) -> None:
         self._check_lease()
-        ttl_s = max(self._ttl_s, grant.hold.ttl_ms / 1_000)
+        ttl_s = self._pace.take_grant(grant)
         self._lease_until = max(self._lease_until, self._sent.pop(grant.seq) + ttl_s)
         self.has_lease.set()
 
@@ -179,7 +188,7 @@ class SimulatedExecutor:
             )
 
 
-async def simulate(masters: list[str], count: int, slots: int, prefix: str) -> None:
+async def simulate(masters: list[str], count: int, slots: int, prefix: str, at_once: int) -> None:
     executors = [SimulatedExecutor(f"{prefix}-{number}", slots, masters) for number in range(count)]
 
     async def exit_with_stdin() -> None:
@@ -188,7 +197,9 @@ async def simulate(masters: list[str], count: int, slots: int, prefix: str) -> N
 
     async with asyncio.TaskGroup() as group:
         group.create_task(exit_with_stdin())
-        for executor in executors:
+        for number, executor in enumerate(executors):
+            if number >= at_once:  # on a busy machine, this process would miss its own timeouts
+                await executors[number - at_once].has_lease.wait()
             group.create_task(executor.run())
         for executor in executors:
             await executor.has_lease.wait()
@@ -201,10 +212,11 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=1, help="Number of executors.")
     parser.add_argument("--slots", type=int, default=1, help="Slots of each executor.")
     parser.add_argument("--prefix", default=f"sim{os.getpid()}", help="Beginning of their names.")
+    parser.add_argument("--at-once", type=int, default=100, help="Executors that join at the same time.")
     options = parser.parse_args()
     raise_file_limit()
     gc.set_threshold(100_000)
-    eventloop.run(simulate(options.join.split(","), options.count, options.slots, options.prefix))
+    eventloop.run(simulate(options.join.split(","), options.count, options.slots, options.prefix, options.at_once))
 
 
 if __name__ == "__main__":

@@ -33,6 +33,8 @@ class FakeLeader(SessionsServicer):
         self.goodbyes = 0
         self.drainings = 0
         self.granting = True
+        self.stretch_ms = 0
+        self.beats: list[pb.Heartbeat] = []
         self.acking = True
         self.incarnation = 100
         self.redirect: str | None = None
@@ -111,8 +113,13 @@ class FakeLeader(SessionsServicer):
         match message.WhichOneof("body"):
             case "heartbeat":
                 self.unhealthy, self.stuck = message.heartbeat.unhealthy, message.heartbeat.stuck
+                self.beats.append(message.heartbeat)
                 if self.granting:
-                    self.send(lease_grant=pb.LeaseGrant(seq=message.heartbeat.seq, term=self.term))
+                    self.send(
+                        lease_grant=pb.LeaseGrant(
+                            seq=message.heartbeat.seq, term=self.term, stretch_ms=self.stretch_ms
+                        )
+                    )
             case "events":
                 events, data = message.events, message.events.SerializeToString()
                 if events.seq not in self.event_seqs:

@@ -1,6 +1,7 @@
 """The session with the leader, in the event loop of the test."""
 
 import asyncio
+import time
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -42,6 +43,22 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
     await asyncio.wait([connected])
 
     assert known[-1] == [new.address]
+
+
+async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, tmp_path: Path) -> None:
+    leader, runner = await lead(ttl_ms=100_000), idle_runner()
+    leader.stretch_ms = 300
+    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
+    session = Session(identity, (leader.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None)
+    connected = asyncio.create_task(session.run())
+    await leader.until(lambda: any(beat.lease_left_ms > 100_000 for beat in leader.beats))
+    began_s, count = time.monotonic(), len(leader.beats)
+    await leader.until(lambda: len(leader.beats) >= count + 3)
+    connected.cancel()
+    await asyncio.wait([connected])
+
+    assert time.monotonic() - began_s > 0.3
+    assert max(beat.lease_left_ms for beat in leader.beats) <= 101_200
 
 
 async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_path: Path) -> None:

@@ -61,6 +61,7 @@ class Stage:
             self.proposer,
             ttl_s=60.0,
             keepalive_s=20.0,
+            stretch_s_max=6.0,
             masters=(),
             archive=None,  # type: ignore[arg-type]
             channels=None,  # type: ignore[arg-type]

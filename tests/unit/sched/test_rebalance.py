@@ -7,9 +7,13 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.sched.commands import StartWorkers, SubmitJob
-from tiflow.sched.rebalance import members_per_executor, worker_to_move
+from tiflow.sched.rebalance import members_per_executor, search_worker_to_move
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, JobSpec, PlacementPolicy
+
+
+def worker_to_move(*arguments):
+    return next(filter(None, search_worker_to_move(*arguments)), None)
 
 
 def start(cluster: Cluster, id: str, workers: int, **policy: object) -> None:

@@ -1,0 +1,99 @@
+"""A leader with 1,000 sessions. The tests count work instead of measuring time."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from tests.unit.master.test_full_queue import Stage
+from tiflow.exec.pace import Pace
+from tiflow.master.leases import STRETCH_FORMAT, Leases
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.commands import FORMAT, ExpireExecutor, SubmitJob
+from tiflow.sched.room import Room
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
+
+
+@pytest.fixture
+async def stage() -> AsyncIterator[Stage]:
+    """1,000 idle executors with two slots, and a full one."""
+    stage = await Stage().begin(1)
+    stage.machine.state.format = FORMAT
+    names = [f"x{number}" for number in range(1_000)]
+    hellos = [pb.Hello(uid=one, boot_id="b", name=one, address="h:1", slots=2, labels={"id": one}) for one in names]
+    await asyncio.gather(*map(stage.leader.open_session, hellos))
+    yield stage
+    await stage.end()
+
+
+async def place(stage: Stage, id: str, count: int, *selectors: Selector) -> set[str]:
+    """Submit a job, and return the executors of its tasks."""
+    spec = JobSpec(id, (GroupSpec("g", Command(("true",)), count, selectors=selectors),))
+    job = await stage.proposer.propose(SubmitJob(spec, id, stage.proposer.now_ms()))
+    stage.leader.wake()
+    await stage.until(lambda: not stage.machine.state.waiting)
+    return {row.executor for row in stage.machine.state.placements_of(job.uid)}
+
+
+async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has_shrunk(stage: Stage):
+    state, pace = stage.machine.state, Pace()
+    stage.heartbeat(1)
+    await stage.until(stage.leases)
+    ttl_s = pace.take_grant(stage.received[-1].lease_grant)
+    assert 1_000 / pace.interval_s < 200
+    assert not any(uid == "u1" for uid, _ in stage.leader._leases.expired(stage.session.beat_at_s + 55 + ttl_s))
+    ends = [ExpireExecutor(one.uid, one.incarnation, "") for one in state.executors.values() if one.uid != "u1"]
+    await asyncio.gather(*map(stage.proposer.propose, ends))
+    await stage.leader.open_session(pb.Hello(uid="new", boot_id="b", name="new", address="h:1", slots=1))
+
+    def expired(at_s: float, left_s: float | None = None) -> set[str]:
+        leases = Leases(pace.ttl_s, stretch_s_max=6)
+        leases.begin_term(state, 0)
+        if left_s is not None:
+            leases.confirm("u1", left_s, 0)
+        return {uid for uid, _ in leases.expired(at_s)}
+
+    assert expired(6) == expired(ttl_s * 1.1) == expired(22, left_s=20) == {"new"}
+    assert expired(30) == expired(6, left_s=4) == {"new", "u1"}
+    state.format = STRETCH_FORMAT - 1
+    assert expired(6) == {"new", "u1"}, "nothing is stretched while older masters can lead"
+
+
+async def test_plans_use_samples_but_spread_tasks_and_find_every_slot(stage: Stage, monkeypatch: pytest.MonkeyPatch):
+    rooms, room_of = [], Room.of
+    monkeypatch.setattr(Room, "of", lambda *arguments: rooms.append(1) or room_of(*arguments))
+
+    await place(stage, "small", 1)
+    assert len(rooms) < 20
+    assert await place(stage, "special", 1, Selector("id", "eq", ("x900",))) == {"x900"}
+    assert len(await place(stage, "wide", 600)) == 600
+    await place(stage, "rest", 2_000 - 602)
+    assert max(stage.machine.state.tasks_running.values()) == 2
+
+
+async def test_few_sessions_write_in_one_iteration(stage: Stage):
+    sessions = [one for one in stage.leader.sessions.values() if one is not stage.session]
+    stage.tasks += [asyncio.create_task(stage.listen(session)) for session in sessions]
+    await stage.until(lambda: sum(one.HasField("blocked") for one in stage.received) == 1_001)
+    await stage.leader._turns.wait()
+    stage.received.clear()
+
+    for session in sessions:
+        session.send(pb.LeaderMessage(ended=pb.Ended()))
+    counts = [0]
+    while counts[-1] < 1_000:
+        await asyncio.sleep(0)
+        counts.append(len(stage.received))
+
+    assert max(after - before for before, after in pairwise(counts)) <= 20
+
+
+def test_reconnections_are_spread_unless_the_lease_is_about_to_end():
+    def longest_s(pace: Pace, left_s: float) -> float:
+        return max(pace.backoff_s(Random(seed), 5, left_s, knows_leader=False) for seed in range(100))
+
+    assert longest_s(Pace(), 5) <= 0.25
+    assert longest_s(Pace(stretch_s=5.4), 20) > 2
+    assert longest_s(Pace(stretch_s=5.4), 1) <= 0.5

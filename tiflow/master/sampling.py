@@ -1,0 +1,62 @@
+"""In a large cluster, tasks that can run anywhere are planned on a sample of the executors, so that the cost of a
+plan does not grow with the cluster. Executors with a free slot take turns in the samples."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+
+from tiflow.master.session import Session
+from tiflow.sched.room import UNLIMITED_UNLESS_GIVEN, room_max
+from tiflow.sched.state import State
+from tiflow.spec.model import Framework, GroupSpec, Millis
+
+SAMPLE_MAX = 32
+SPARE = 8  #: executors in a sample beyond one per task, so that the plan has a choice
+GROUPS_MAX = 200  #: with more waiting groups, a plan over all executors is worth its cost
+
+
+class Sampler:
+    def __init__(self, sessions: Mapping[str, Session]) -> None:
+        self._sessions = sessions
+        self._round: Iterator[str] = iter(())  #: uids of the executors that have not had their turn
+
+    def targets(self, state: State, tasks: int, now_ms: Millis) -> dict[str, int]:
+        """Return the targets of a plan for this many tasks. Empty if too few executors have a free slot."""
+        found: dict[str, int] = {}
+        wanted = min(tasks + SPARE, SAMPLE_MAX)
+        for _ in range(len(self._sessions)):
+            if (uid := next(self._round, None)) is None:
+                self._round = iter(list(self._sessions))
+                uid = next(self._round)
+            executor = state.executors.get(uid)
+            if executor is None or state.active(uid) >= executor.slots or executor.name in state.drains:
+                continue
+            if (
+                (session := self._sessions.get(uid))
+                and session.takes_tasks
+                and not state.excluded_ms(executor, now_ms)
+            ):
+                found[uid] = room_max(state, executor)
+                if len(found) == wanted:
+                    return found
+        return {}
+
+
+def run_anywhere(specs: Iterable[GroupSpec]) -> bool:
+    """Whether no group needs special executors, or has a policy that compares all of them."""
+    return not any(
+        spec.selectors
+        or spec.placement.spread_over
+        or spec.placement.strategy == "binpack"
+        or isinstance(spec.work, Framework)
+        or spec.resources.keys() - UNLIMITED_UNLESS_GIVEN
+        for spec in specs
+    )
+
+
+def tasks_for_sample(state: State) -> int:
+    """Return the number of waiting tasks; 0 if their plan needs all executors."""
+    waiting = (state.groups[uid, name] for uid, names in state.waiting.items() for name in names)
+    groups = list(islice(waiting, GROUPS_MAX + 1))
+    if len(groups) > GROUPS_MAX or not run_anywhere(map(state.spec_of, groups)):
+        return 0
+    return sum(group.waiting for group in groups)

@@ -1,0 +1,41 @@
+"""Spreads the work for many executors over iterations of the event loop, so that Raft runs in between."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+TURNS_MAX = 8  #: per iteration; a turn is a read or write of gRPC, which takes about 0.1 ms
+
+
+class Turns:
+    """Makes calls in order: at once if there are few, else in later iterations."""
+
+    def __init__(self, turns_max: int = TURNS_MAX) -> None:
+        self._left = self._turns_max = turns_max
+        self._waiting: deque[Callable[[], object]] = deque()
+
+    def call(self, function: Callable[[], object]) -> None:
+        if self._left:
+            self._use()
+            function()
+        else:
+            self._waiting.append(function)
+
+    async def wait(self) -> None:
+        """Wait for a turn."""
+        if self._left:
+            self._use()
+        else:
+            turn = asyncio.Event()
+            self._waiting.append(turn.set)
+            await turn.wait()
+
+    def _use(self) -> None:
+        self._left -= 1
+        if not self._left:
+            asyncio.get_running_loop().call_soon(self._refill)
+
+    def _refill(self) -> None:
+        self._left = self._turns_max
+        while self._left and self._waiting:
+            self.call(self._waiting.popleft())
