@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
 
+from tiflow.startup import importing
 from tiflow.terminal import escape
 
 if TYPE_CHECKING:
@@ -36,7 +37,8 @@ def master_addrs_option(function: Function) -> Function:
 
 def connect(master_addrs: str | None) -> "Client":
     """Return a client for the masters named on the command line or in the environment."""
-    from tiflow.client.client import Client
+    with importing():
+        from tiflow.client.client import Client
 
     given = click.get_current_context().find_root().obj
     return Client(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, size, span
+from tiflow.startup import importing
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -51,8 +52,9 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
 
     settings = load_executor(config, **overrides)
     # not earlier: the guardian must be forked before gRPC is loaded
-    from tiflow import log  # noqa: F401  first
-    from tiflow.exec.main import run
+    with importing():
+        from tiflow import log  # noqa: F401  first
+        from tiflow.exec.main import run
 
     return run(settings)
 

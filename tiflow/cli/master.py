@@ -3,6 +3,7 @@
 import click
 
 from tiflow.cli.common import print_json, print_table
+from tiflow.startup import importing
 
 
 @click.command()
@@ -75,6 +76,7 @@ def master(
     from tiflow.eventloop import prepare_grpc
 
     prepare_grpc()
-    from tiflow.master.main import run
+    with importing():
+        from tiflow.master.main import run
 
     return run(settings, restore=restore_from_metadata)

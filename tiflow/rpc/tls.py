@@ -13,19 +13,17 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import grpc
 import grpc.aio
-import structlog
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
 
-log = structlog.get_logger()
+if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
+    from cryptography import x509
+
 
 FILE_BYTES_MAX = 1 << 20
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
@@ -52,6 +50,8 @@ class Tls(Struct, frozen=True):
 
     def check(self, host: str | None = None) -> None:
         """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
+        from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
         ca_pem, chain_pem, key_pem = self._read()
         authorities = _certificates("ca-path", self.ca_path, ca_pem)
         chain = _certificates("cert-path", self.cert_path, chain_pem)
@@ -91,6 +91,9 @@ class Tls(Struct, frozen=True):
 
     def server_credentials(self, host: str | None = None) -> grpc.ServerCredentials:
         """Return credentials for a port. Changed files are used from the next handshake on, if valid for `host`."""
+        import structlog
+
+        log = structlog.get_logger()
         seen = self.stamp()
 
         def configuration() -> Any:
@@ -148,6 +151,8 @@ class Tls(Struct, frozen=True):
 
     def _names_at(self, address: str) -> list[str]:
         """Return the hosts in a server's certificate. Raises OSError or ValueError if the CA did not sign it."""
+        from cryptography import x509
+
         host, _, port = address.rpartition(":")
         context = self.context(server_side=False)
         context.check_hostname = False  # the names are returned, and not checked
@@ -259,14 +264,18 @@ def _read(key: str, path: str) -> bytes:
         raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); name a PEM file") from None
 
 
-def _certificates(key: str, path: str, pem: bytes) -> list[x509.Certificate]:
+def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
+    from cryptography import x509
+
     try:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
 
 
-def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def _issued(certificate: "x509.Certificate", authority: "x509.Certificate") -> bool:
+    from cryptography.exceptions import InvalidSignature
+
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
@@ -274,7 +283,9 @@ def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     return True
 
 
-def _names_of(certificate: x509.Certificate) -> list[str]:
+def _names_of(certificate: "x509.Certificate") -> list[str]:
+    from cryptography import x509
+
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:

@@ -74,6 +74,18 @@ def test_help_does_not_load_the_commands():
     assert all(name in done.stdout for name in COMMANDS)
 
 
+def test_a_client_without_tls_starts_without_needless_work():
+    code = """
+import gc, sys
+from tiflow.cli.main import main
+assert main(["cluster", "status", "--master-addrs", "no port"]) == 2 and "grpc" in sys.modules
+assert not {"cryptography", "structlog"} & set(sys.modules)
+assert gc.isenabled() and gc.get_freeze_count() > len(gc.get_objects())
+"""
+
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_an_executor_starts_without_grpc(tmp_path: Path):
     """The guardian must be forked before gRPC starts threads."""
     code = """
