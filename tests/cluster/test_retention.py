@@ -12,7 +12,8 @@ import pytest
 
 from tests.cluster.harness import Cluster, eventually
 from tiflow.client.client import Client
-from tiflow.errors import AlreadyExists, NotFound
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.master.storage import backup_file
 from tiflow.rpc import api
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -86,6 +87,13 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
     for job in client.list():
         with pytest.raises(AlreadyExists):
             client.run_command(["true"], id=job.id)
+
+    with pytest.raises(FailedPrecondition, match="no task to retry"):
+        client.retry("good")
+    assert client.cluster_status().archived == 5
+    cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
+    restored, archived = backup_file.verify(cluster.directory / "backup", cluster.directory / "restored")
+    assert sum(restored.state.job_counts().values()) == 1 + archived
 
     mended.touch()
     assert client.retry("bad").uid == bad.uid

@@ -26,6 +26,13 @@ def test_a_change_that_adds_events_is_read_without_the_other_rows_of_its_job(tmp
         assert archive.read(0, 3) == Page(0, 3, changes)
 
 
+def test_a_job_that_was_imported_in_parts_is_read_once(tmp_path):
+    with closing(ArchiveFile(tmp_path)) as archive:
+        archive.write(Page(0, 3, tuple((at + 1, JobRecord(7, body=b"x", offset=at)) for at in range(3))))
+
+        assert archive.read(0, 3) == Page(0, 3, ((3, JobRecord(7, body=b"xxx")),))
+
+
 def test_no_query_reads_all_jobs(tmp_path):
     with closing(ArchiveFile(tmp_path)) as archive:
         archive.write(Page(0, 1))

@@ -147,7 +147,10 @@ def test_history_and_checkpoints_of_the_previous_release_are_kept(new_cluster: C
 
     assert (client.get("archived").state, len(list(client.events("archived")))) == ("Canceled", 73)
     assert [client.checkpoints("active").get(key) for key in ("small", "large", "no")] == [b"active", LARGE, None]
+    client.cancel("active")
+    eventually(lambda: client.cluster_status().archived == 1)
     assert client.retry("archived").state == "Created"
+    assert client.cluster_status().jobs == {"Canceled": 1, "Created": 1}
     assert [client.checkpoints("archived").get(key) for key in ("small", "large")] == [b"archived", LARGE]
 
 

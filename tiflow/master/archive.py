@@ -3,7 +3,7 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -11,19 +11,21 @@ import structlog
 
 from tiflow.clock import Clock
 from tiflow.config.settings import MetadataConfig
-from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.master.checkpoints import CheckpointService
 from tiflow.master.metadata import StateSource
 from tiflow.master.proposer import Proposer
 from tiflow.master.storage.archive_copy import ArchiveCopy
 from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
 from tiflow.master.threads import Threads
+from tiflow.meta.checkpoints import Holder
 from tiflow.meta.history import History
 from tiflow.meta.projector import Projector
 from tiflow.meta.records import EventRow
 from tiflow.meta.tables import open_engine
-from tiflow.sched.commands import DeleteArchived, PruneJobs
-from tiflow.sched.machine import Machine
+from tiflow.sched.commands import AnyCommand, DeleteArchived, PruneJobs
+from tiflow.sched.draft import Draft
+from tiflow.sched.machine import HANDLERS, Machine
 from tiflow.sched.model import MASTERS, WHOLE_ARCHIVE_FORMAT, ArchivedJob, Saved
 from tiflow.sched.prune import PRUNE_MAX, is_whole, prunable
 from tiflow.sched.state import State
@@ -132,25 +134,35 @@ class Archive(ABC):
             await self._proposer.propose(DeleteArchived((), jobs), self._term)
         return [job.uid for job in jobs]
 
-    async def unarchive(self, job_id: str, uid: int = 0) -> None:
-        """Return a job to the state if it is archived; see `job`. Raises TiflowError."""
-        if self.has_jobs:
-            await self._change(lambda: self._unarchive(job_id, uid))
+    async def unarchive(self, job_id: str, uid: int = 0, then: AnyCommand | None = None) -> None:
+        """Return a job to the state if it is archived (see `job`), and keep it there for PINNED_S. Raises
+        TiflowError, also if the command that is to follow would be rejected."""
+        await self._change(lambda: self._unarchive(job_id, uid, then))
 
-    async def _unarchive(self, job_id: str, uid: int) -> None:
-        if (archived := await self.job(job_id, uid)) is None:
-            return
+    async def _unarchive(self, job_id: str, uid: int, then: AnyCommand | None) -> None:
+        job = self._machine.state.jobs.get(job_id)
+        if job is None or uid not in (0, job.uid):
+            if (archived := await self.job(job_id, uid)) is None:
+                return
+            job = archived.jobs[job_id]
+            await self._log_job(archived, job_id, then)
+        self._pinned[job.uid] = asyncio.get_running_loop().time() + PINNED_S
+
+    async def _log_job(self, archived: State, job_id: str, then: AnyCommand | None) -> None:
         if self._machine.state.format < WHOLE_ARCHIVE_FORMAT:
             raise FailedPrecondition(f"job {job_id} is archived; run `tiflow cluster finalize-upgrade` first")
         if not is_whole(archived):
             raise FailedPrecondition(
                 f"job {job_id}: an older release has archived only a part of it; submit it again"
             )
-        uid = archived.jobs[job_id].uid
-        checkpoints = await self._checkpoints_to_unarchive(uid)
-        for command in await asyncio.to_thread(unarchive_commands, archived, checkpoints):
+        if then is not None:
+            with suppress(NotFound):  # the archive does not have the project of the job
+                await asyncio.to_thread(HANDLERS[type(then)], Draft(archived), then)
+        job = archived.jobs[job_id]
+        has_any = bool(job.from_uid and await self.checkpoints.list(Holder(job.uid, "", 0), "", "", 1, PINNED_S))
+        saved = await self._checkpoints_to_unarchive(job.uid)
+        for command in await asyncio.to_thread(unarchive_commands, archived, saved, has_checkpoints=has_any):
             await self._proposer.propose(command, self._term)
-        self._pinned[uid] = asyncio.get_running_loop().time() + PINNED_S
 
     async def _change(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run changes in turn, each to its end: the command of a canceled one could follow the next one's read."""

@@ -211,7 +211,7 @@ class FrameworkService:
         if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
             _, job = await self._jobs.find(await self._jobs.read(), holder.job_id, holder.uid)
             uid = job.uid
-            if holder.attempt and uid not in state.job_ids and self._jobs.archive is not None:
+            if holder.attempt and job.ended_at_ms and self._jobs.archive is not None:
                 await self._jobs.archive.unarchive(job.id, uid)
         else:
             _ = self._jobs.leader  # no barrier is needed, since the fence rejects stale requests

@@ -6,12 +6,12 @@ so that an answer is never older than its request.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
 
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.ids import is_new_id
+from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.proposer import Proposer
@@ -40,7 +40,7 @@ from tiflow.sched.commands import (
 from tiflow.sched.dependencies import why_not
 from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Group, Job, Story, job_state
+from tiflow.sched.model import ArchivedJob, Group, Job, Story, job_state
 from tiflow.sched.story import steps_of, steps_of_task
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length, is_generated_id
@@ -59,7 +59,6 @@ from tiflow.spec.views import (
 #: Concurrent submissions wait for a multiple of this time, so that they share an entry and a plan. gRPC accepts calls
 #: one by one, which would give each its own.
 GROUP_S = 0.01
-ID_CHECK_S = 1.0  #: time for which a submission waits for the archive
 
 
 class Service(StateReader):
@@ -93,18 +92,19 @@ class Service(StateReader):
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
-        Raises AlreadyExists. If the archive does not answer, the id counts as free."""
+        Raises AlreadyExists, Unavailable. While a database is down, the id counts as free."""
         job_id, archive, known = command.spec.id, self.archive, self.state.archived_jobs
         is_unknown = not is_new_id(job_id, self._proposer.wall_ms()) if is_generated_id(job_id) else known.lacks_ids
-        if is_unknown and archive is not None and archive.has_jobs:
-            with suppress(Unavailable, TimeoutError):
-                async with asyncio.timeout(ID_CHECK_S):
-                    found = await archive.with_id(job_id)
-                for job, token in found.items():
-                    if token == command.token:
-                        return JobInfo(job.id, job.uid, job.state)
-                if found and job_id not in (await self.read()).jobs:
-                    raise id_is_taken(job_id)
+        if not is_unknown or archive is None or not archive.has_jobs:
+            return None
+        if isinstance(archive, DatabaseArchive) and not archive.projector.available:
+            return None
+        found = await archive.with_id(job_id)
+        for job, token in found.items():
+            if token == command.token:
+                return await self.submitted_info(job)
+        if found and job_id not in (await self.read()).jobs:
+            raise id_is_taken(job_id)
         return None
 
     def with_retry_policy(self, spec: JobSpec) -> JobSpec:
@@ -125,7 +125,7 @@ class Service(StateReader):
             leader.wake()
         return await self.submitted_info(job)
 
-    async def submitted_info(self, job: Submitted) -> JobInfo:
+    async def submitted_info(self, job: Submitted | ArchivedJob) -> JobInfo:
         """Return the answer to a submission. After a repeated one, the job may be archived or deleted."""
         try:
             return job_info(*await self.find(self.state, job.id, job.uid))
@@ -169,7 +169,7 @@ class Service(StateReader):
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self.find(await self.read(), request.id)
         if self.archive is None:
-            return EventPage(())
+            raise Unavailable("this master is no longer the leader; try again")
         after = (request.after_revision, request.after_seq)
         return await self.archive.events(job.uid, after, min(request.limit, LIST_MAX))
 
@@ -214,7 +214,7 @@ class Service(StateReader):
         except NotFound:
             if archive is None or not job_id:
                 raise
-            await archive.unarchive(job_id, command.uid)
+            await archive.unarchive(job_id, command.uid, command)
             await self._proposer.propose(command)
         leader.wake()
 
@@ -232,7 +232,7 @@ class Service(StateReader):
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete the job, and archived jobs with the same id."""
-        leader = self.leader
+        leader, archive = self.leader, self.archive
         job = self.state.jobs.get(request.id)
         uid_max = self.state.revision  # jobs that are submitted later with the same id are not deleted
         in_state = True
@@ -244,7 +244,7 @@ class Service(StateReader):
         if in_state and job is not None and job.uid not in state.job_ids:
             leader.job_deleted(job.uid)
         try:
-            archived = await self.archive.delete(request.id, uid_max) if self.archive is not None else []
+            archived = await archive.delete(request.id, uid_max) if archive is not None else []
         except Unavailable:
             if not in_state:
                 raise

@@ -67,6 +67,7 @@ class StateReader:
         """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
         _ = self.leader
         await self._raft.barrier(start)
+        _ = self.leader  # a move of the metadata ends a `Leader` within its term, and without one there is no archive
         return self._machine.state
 
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
@@ -91,6 +92,7 @@ class StateReader:
     async def archived(self, job_id: str, uid: int = 0) -> State | None:
         """Return a state that contains only this archived job; None if there is none. Raises Unavailable if the
         metadata database does not answer."""
+        _ = self.leader
         return await self.archive.job(job_id, uid) if self.archive is not None else None
 
 

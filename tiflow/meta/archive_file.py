@@ -8,6 +8,7 @@ events; for these, only their own events are read.
 
 import sqlite3
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -81,8 +82,11 @@ class ArchiveFile:
         with self._engine.connect() as connection:
             connection.exec_driver_sql("BEGIN")  # all queries see the same version
             rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
-            changes = tuple(_read_changes(connection, rows))
-        return Page(after, until if len(changes) == len(rows) < PAGE_JOBS else changes[-1][0], changes)
+            # each change gives the whole job, and a large one is imported in many: only the last is needed
+            needed = [row for row, later in pairwise(rows) if not (row.first is None and row[1:] == later[1:])]
+            changes = tuple(_read_changes(connection, [*needed, *rows[-1:]]))
+        is_last = not rows or (changes[-1][0] == rows[-1].number and len(rows) < PAGE_JOBS)
+        return Page(after, until if is_last else changes[-1][0], changes)
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""

@@ -90,9 +90,9 @@ class History:
 
     def ended(self, id: str) -> dict[ArchivedJob, str]:
         """Return the ended jobs with this id, and their tokens."""
-        query = sa.select(JOBS.c.uid, JOBS.c.state, JOBS.c.token).where(JOBS.c.id == id, HAS_ENDED)
+        query = sa.select(JOBS.c.uid, JOBS.c.state, JOBS.c.token, JOBS.c.info).where(JOBS.c.id == id, HAS_ENDED)
         rows = self._read(lambda connection: connection.execute(query).all())
-        return {ArchivedJob(id, row.uid, row.state): row.token for row in rows}
+        return {ArchivedJob(id, row.uid, row.state if row.info else ""): row.token for row in rows}
 
     def events(self, uid: int, *, after: tuple[int, int] = (0, 0), limit: int = LIMIT_MAX) -> list[EventRow]:
         """Return events in order. `after` is (revision, seq) of the last event on the previous page."""

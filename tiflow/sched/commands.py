@@ -438,6 +438,7 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     fences: dict[str, int] = {}
     story: Story | None = None
     job: Job | None = None
+    is_counted: bool = False  #: whether `State.archived_jobs` includes it
 
 
 class RestoreJob(Record, frozen=True, tag=26):

@@ -6,6 +6,7 @@ from typing import Any, TypeAlias, cast
 from msgspec import Struct
 
 from tiflow.sched.checkpoint_table import CheckpointChange
+from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.model import (
     ArchivedJob,
     Drain,
@@ -15,7 +16,6 @@ from tiflow.sched.model import (
     Group,
     Job,
     JobEvents,
-    PackedRows,
     Placement,
     Project,
     Pruned,
@@ -23,7 +23,6 @@ from tiflow.sched.model import (
     Retry,
     Saved,
     Schedule,
-    Story,
     Submission,
 )
 from tiflow.sched.result_table import RowKey
@@ -80,7 +79,6 @@ class Draft:
         "limits",
         "marks",
         "next_placement",
-        "packed",
         "persisted",
         "placements",
         "projects",
@@ -94,9 +92,9 @@ class Draft:
         "state",
         "steps",
         "storage",
-        "story",
         "submission",
         "touched",
+        "unarchived",
         "unarchiving",
     )
 
@@ -122,8 +120,7 @@ class Draft:
         self.retried = 0  #: uid of a job whose failed result rows are all deleted
         self.submission: Submission | None = None
         self.unarchiving = state.unarchiving
-        self.packed: tuple[PackedRows, ...] = ()  #: of a job that returns from the archive, as is `story`
-        self.story: Story | None = None
+        self.unarchived: tuple[UnarchiveJob, ...] = ()  #: all parts of a job that returns from the archive
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.events: dict[int, JobEvents] = {}
         self.steps: list[Step] = []

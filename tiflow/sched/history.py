@@ -13,7 +13,7 @@ def add_events(draft: Draft, command: AnyCommand) -> None:
     by = _caller(command)[: state.limits.event_by_chars_max]
     for job in draft.jobs.values():
         old = state.job_of(job.uid)
-        if old is None and job.unarchived:
+        if draft.unarchived:
             continue
         events = [
             JobEvent(state.revision, state.wall_ms, kind, message[: state.limits.event_chars_max], by)

@@ -288,7 +288,7 @@ class ArchivedJob(Record, frozen=True):
 
     id: str
     uid: int
-    state: str
+    state: str  #: "": it was archived before format 4, and is not counted
     submitted_at_ms: Millis = 0
     ended_at_ms: Millis = 0
 

@@ -18,6 +18,7 @@ from tiflow.sched.model import (
     Job,
     Pruned,
     ResultRow,
+    Storage,
     job_state,
 )
 from tiflow.sched.result_table import ResultTable, RowKey
@@ -160,8 +161,9 @@ def archive_of(state: State, job: Job) -> State:
     archive = state.copy_of(job)
     if state.format < WHOLE_ARCHIVE_FORMAT:
         _shorten(archive, job)
-    elif job.uid in state.checkpoints.jobs:
-        archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.jobs[job.uid].fences)))
+    elif state.storage.place == MASTERS:
+        archive.storage = Storage(MASTERS)
+        archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.of(job.uid).fences)))
     return archive
 
 

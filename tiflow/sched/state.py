@@ -53,7 +53,7 @@ class State(Tables):
         if draft.submission is not None:
             self._write_submission(draft.submission)
         for job in draft.jobs.values():
-            if job.unarchived and job.uid not in self.job_ids:
+            if draft.unarchived:
                 self._write_unarchived(draft, job)
             self._write_job(replace(job, mod_revision=revision))
         for key in draft.closed:
@@ -118,11 +118,13 @@ class State(Tables):
             self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
 
     def _write_unarchived(self, draft: "Draft", job: Job) -> None:
-        self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
-        for packed in draft.packed:
-            self.results.add_packed(packed)
-        if draft.story is not None:
-            self._write_story(draft.story)
+        for part in draft.unarchived:
+            for packed in part.packed:
+                self.results.add_packed(packed)
+            if part.story is not None:
+                self._write_story(part.story)
+            if part.is_counted:
+                self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
 
     def _write_job(self, job: Job) -> None:
         old = self.jobs.pop(job.id, None)  # moves it to the end

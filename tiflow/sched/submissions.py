@@ -34,7 +34,8 @@ def repeated(state: State, job_id: str, token: str, token_at_ms: Millis) -> Subm
         return known
     if known is not None and number < known.number:
         raise FailedPrecondition(f"job {job_id}: the request is outdated; its client has submitted a newer job since")
-    if token_at_ms < state.submissions_from_ms:
+    is_next = known is not None and number > known.number
+    if not is_next and token_at_ms < state.submissions_from_ms:
         raise FailedPrecondition(
             f"job {job_id}: its token is {(state.now_ms - token_at_ms) // 1_000} s old, and more than "
             f"{state.limits.clients_max} other clients have submitted jobs in that time, so it may have run already; "

@@ -11,21 +11,33 @@ from msgspec.structs import astuple, replace
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.parts import in_parts
 from tiflow.sched.checkpoint_table import CheckpointChange
+from tiflow.sched.checkpoints import COPIED
 from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import check_room, id_is_taken
-from tiflow.sched.model import MASTERS, Ended, Saved
+from tiflow.sched.model import MASTERS, WHOLE_ARCHIVE_FORMAT, Ended, Saved
 from tiflow.sched.result_table import numbered
 from tiflow.sched.state import State
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
 
-def unarchive_commands(archive: State, checkpoints: Sequence[Saved]) -> list[UnarchiveJob]:
-    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints."""
+def unarchive_commands(
+    archive: State, checkpoints: Sequence[Saved], *, has_checkpoints: bool = False
+) -> list[UnarchiveJob]:
+    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints.
+    `has_checkpoints`: whether it has any, wherever they are stored."""
     (job,) = archive.jobs.values()
-    has_inherited = bool(job.from_uid and (job.started_at_ms or checkpoints))
-    last = UnarchiveJob(job.uid, story=archive.stories.get(job.uid), job=replace(job, has_inherited=has_inherited))
+    # only an archive that the masters have made has the fences; a database copies all checkpoints or none
+    is_copied = (
+        COPIED in archive.checkpoints.of(job.uid).fences if archive.storage.place == MASTERS else has_checkpoints
+    )
+    last = UnarchiveJob(
+        job.uid,
+        story=archive.stories.get(job.uid),
+        job=replace(job, has_inherited=job.has_inherited or bool(job.from_uid and is_copied)),
+        is_counted=archive.format >= WHOLE_ARCHIVE_FORMAT,
+    )
     return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
 
 
@@ -62,10 +74,8 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
     if job.id in state.jobs:
         raise id_is_taken(job.id)
     check_room(state, job.id, job.spec_bytes + job.added_bytes)
-    draft.jobs[job.id], draft.story = replace(job, unarchived=True), command.story
-    parts = (*earlier, command)
-    draft.packed = tuple([packed for part in parts for packed in part.packed])
-    for part in parts:
+    draft.jobs[job.id], draft.unarchived = replace(job, unarchived=True), (*earlier, command)
+    for part in draft.unarchived:
         draft.groups.update(((uid, group.name), group) for group in part.groups)
         draft.results.update(((uid, number), row) for number, row in zip(part.row_numbers, part.rows, strict=True))
         for name, chunk, sets in part.ended:

@@ -34,7 +34,7 @@ PLANTS = {
         seeds=(0, 1, 2),
     ),
     "page-ends-too-late": Plant(
-        (Edit(ArchiveFile, "read", "len(changes) == len(rows) < PAGE_JOBS", "True"),),
+        (Edit(ArchiveFile, "read", "until if is_last", "until if True"),),
         changes=_WIPES,
         seeds=(0, 3, 4),
     ),

@@ -17,6 +17,7 @@ from tiflow.master.metadata import pack_archive
 from tiflow.master.schedules import schedule_info
 from tiflow.meta.history import unpack_archive
 from tiflow.sched import commands, unarchive
+from tiflow.sched.checkpoints import COPIED
 from tiflow.sched.model import MASTERS, ArchivedJob, ResultRow
 from tiflow.sched.prune import archive_of
 from tiflow.sched.snapshot import decode_state, encode_state
@@ -149,3 +150,21 @@ def test_only_successive_submissions_of_one_process_are_one_client(monkeypatch: 
     monkeypatch.setattr(os, "getpid", lambda: -1)
     with submission_token() as forked:
         assert len({parse_token(token)[0] for token in (first, concurrent, forked)}) == 3
+
+
+def test_the_next_submission_of_a_known_client_is_accepted_with_a_slow_clock():
+    cluster = current_cluster()
+    cluster.limit(clients_max=1)
+    for id, token in (("a", "other"), ("b", f"{1:032}#1"), ("c", f"{1:032}#2")):
+        assert cluster.apply(commands.SubmitJob(JobSpec(id, GROUPS), token, cluster.now_ms - 60_000)).id == id
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_job_that_ran_without_the_checkpoints_of_its_predecessor_still_gets_them(is_copied: bool):
+    cluster = current_cluster()
+    job = replace(finished(cluster, "j"), from_uid=1)
+    cluster.apply(commands.WriteCheckpoints(job.uid, COPIED, int(is_copied)))
+
+    *_, last = unarchive.unarchive_commands(archive_of(cluster.state, job), (), has_checkpoints=True)
+
+    assert last.job.has_inherited == is_copied

@@ -22,7 +22,7 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.snapshot import decode_head
 
 RETRY_S = 0.5
-WAIT_S = 1.5  #: time for which a read waits for the changes that were applied before it
+WAIT_S = 4.0  #: time for which a read waits for the changes that were applied before it
 #: Changes that wait for a disk that fails. Above this, they are fetched again later. A leader stops adding changes
 #: long before, so there is a master that has them.
 QUEUE_MAX = 100_000

@@ -36,6 +36,7 @@ from tiflow.raft.backup import Backup
 from tiflow.raft.identity import DirectoryLock, Identity
 from tiflow.raft.journal import sync_directory
 from tiflow.sched.archive import ALL_JOBS
+from tiflow.sched.archived_jobs import ArchivedJobs
 from tiflow.sched.checkpoint_table import CheckpointTable
 from tiflow.sched.draft import ArchiveChange
 from tiflow.sched.machine import Machine, UnreadableEntry
@@ -139,6 +140,8 @@ class Reader:
         if self.backup.online and (state := machine.state).storage.place != MASTERS:
             # the database belongs to the old cluster, and what an unfinished move has copied from it is outdated
             state.storage, state.archived, state.checkpoints = Storage(), 0, CheckpointTable()
+            state.archived_jobs = ArchivedJobs()
+            state.schedules = {name: replace(one, archived_runs=()) for name, one in state.schedules.items()}
         return machine
 
     def lacks(self, others: "Sequence[Reader]" = ()) -> str:

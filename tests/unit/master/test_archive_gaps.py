@@ -1,0 +1,33 @@
+"""An archive that cannot be asked does not count as an empty one."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from tiflow.errors import Unavailable
+from tiflow.master.requests import Caller
+from tiflow.master.service import Service
+from tiflow.rpc import api
+from tiflow.sched.commands import SubmitJob
+from tiflow.sched.machine import Machine
+from tiflow.spec.model import DEFAULT_RETRY, JobSpec
+
+
+@pytest.fixture
+def service() -> Service:
+    """A leader whose metadata moves during each barrier."""
+    raft = Mock(barrier=AsyncMock(side_effect=lambda _: service.set_leader(None)))
+    service = Service("m", raft, Machine(), Mock(), DEFAULT_RETRY)
+    service.set_leader(Mock(), Mock(with_id=AsyncMock(side_effect=Unavailable("not complete yet"))))
+    return service
+
+
+async def test_a_list_is_not_empty_at_the_end_of_a_move(service: Service):
+    with pytest.raises(Unavailable):
+        await service.list_jobs(api.ListJobs(), Caller(""))
+
+
+async def test_an_id_is_not_free_because_the_archive_is_slow(service: Service):
+    service.state.archived_jobs.lacks_ids = True
+    with pytest.raises(Unavailable):
+        await service.check_id(SubmitJob(JobSpec("old", ()), "token", 1))
