@@ -327,12 +327,13 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
 async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(start, leader, tasks):
     await start(leader)
     limits = Limits(memory_bytes=256 << 20, open_files=40, nice=7)
+    nice = min(os.nice(0) + 7, 19)  # the tests themselves may run under `nice`
 
     leader.assign(python(1, "tasks:allocate", 2, path=[tasks], items=msgpack.encode([64, 512]), limits=limits))
     leader.assign(python(2, "tasks:allocate", path=[tasks], items=msgpack.encode([512])))  # the same worker
     leader.assign(python(3, "tasks:open_many", path=[tasks], items=msgpack.encode([100]), limits=limits))
     leader.assign(python(4, "tasks:open_many", path=[tasks], items=msgpack.encode([100])))
-    leader.assign(command(5, "sh", "-c", "test $(ulimit -n) = 40 && test $(nice) = 7", limits=limits))
+    leader.assign(command(5, "sh", "-c", f"test $(ulimit -n) = 40 && test $(nice) = {nice}", limits=limits))
     leader.assign(python(6, "os:nice", path=[tasks], items=msgpack.encode([0]), limits=limits))
     await leader.until(lambda: len(leader.ends()) == 7)
 
@@ -342,7 +343,7 @@ async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(star
         (3, 0): ("failed", "OSError"), (4, 0): ("succeeded", ""), (5, 0): ("succeeded", ""),
         (6, 0): ("succeeded", ""),
     }  # fmt: skip
-    assert leader.results(6) == {0: 7}
+    assert leader.results(6) == {0: nice}
 
 
 async def test_a_segfault_is_reported_and_fails_only_its_attempt(start, leader, tasks):
