@@ -63,7 +63,7 @@ engine_unit_test:  ## Install everything and run all checks and tests, as CI doe
 	{ scripts/deploy-tools.sh && { $(CACHE_BYTECODE) || true; }; } & beside=$$!; $(MAKE) --no-print-directory check && wait $$beside
 	$(TEST_ENV) $(PY) -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder --durations=10 $(PYTEST_ARGS)
 # Cache bytecode even if PYTHONDONTWRITEBYTECODE is set: all test processes load all tests, and tiflow starts often.
-CACHE_BYTECODE := $(PY) -m compileall -q tiflow && PYTHONDONTWRITEBYTECODE= $(PY) -m pytest --collect-only -q >/dev/null
+CACHE_BYTECODE := $(PY) -m compileall -q tiflow tests && PYTHONDONTWRITEBYTECODE= $(PY) -m pytest --collect-only -q >/dev/null
 # Tests of clusters mostly wait, so there are more processes than cores, and time limits are longer.
 TEST_PROCESSES := 4
 TEST_ENV := TIFLOW_TEST_SLOWDOWN=$${TIFLOW_TEST_SLOWDOWN:-2}

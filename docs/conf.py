@@ -1,5 +1,6 @@
 """Settings of Sphinx for `make docs`. The pages are Markdown that GitHub shows as well."""
 
+import gc
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,8 @@ from msgspec import Struct, structs
 
 import tiflow
 from tiflow.cli.main import cli
+
+gc.set_threshold(200_000)  # the pages are large trees that live until the end; frequent collections search them again
 
 project = "tiflow"
 release = tiflow.__version__

@@ -17,6 +17,9 @@ settings.register_profile("ci", derandomize=True, print_blob=True)
 if os.environ.get("CI") == "true":
     settings.load_profile("ci")
 
+# PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
+os.environ["SSL_CERT_FILE"] = os.devnull
+
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
 SLOW = (
     "tests/sim/",

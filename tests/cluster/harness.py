@@ -20,6 +20,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from signal import SIGKILL
 from types import TracebackType
@@ -29,7 +30,7 @@ from uuid import uuid4
 import grpc
 
 import tiflow
-from tests.cluster.forked import Forked
+from tests import forked, imports
 from tests.cluster.network import Network
 from tests.leftovers import remove_cgroup
 from tests.ports import free_port, free_ports
@@ -39,6 +40,8 @@ from tiflow.spec.views import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SLOWDOWN = float(os.environ.get("TIFLOW_TEST_SLOWDOWN", "1"))
+#: benchmarks do not fork executors and commands, because they measure their memory and the time of their start
+IN_TEST = "PYTEST_VERSION" in os.environ
 
 LOG_LINES = 30  #: number of lines per log that are shown on failure
 ASK_S = 0.5  #: time limit for an answer; a paused master never answers
@@ -85,7 +88,7 @@ class Process:
         *,
         forks: bool = False,
     ) -> None:
-        """`forks`: start the process as `Forked`, which is faster."""
+        """`forks`: start the process as `forked.Forked`, which is faster."""
         self.name = name
         self.patch = ""  #: Python code that runs before tiflow, from the next start on
         self._prefix = prefix
@@ -93,15 +96,16 @@ class Process:
         self.argv = argv
         self.log = log
         self._env = env
-        self._popen: subprocess.Popen[bytes] | Forked | None = None
+        self._popen: subprocess.Popen[bytes] | forked.Forked | None = None
 
     def start(self) -> None:
         assert self._popen is None, f"{self.name} is running"
-        if self._forks and not self.patch:
-            self._popen = Forked(self.argv, self.log, self._env)
-            return
         with self.log.open("ab") as log:
             program = ["-c", f"{self.patch}\n{RUN}"] if self.patch else ["-m", "tiflow"]
+            if self._forks and (code := self._imports()):
+                args = [*program, *self.argv]
+                self._popen = forked.Forked(code, args, cwd=self.log.parent, env=self._env, stdout=log, stderr=log)
+                return
             self._popen = subprocess.Popen(
                 [*self._prefix, sys.executable, *program, *self.argv],
                 stdin=subprocess.DEVNULL,
@@ -111,6 +115,13 @@ class Process:
                 env=self._env,
                 start_new_session=True,
             )
+
+    def _imports(self) -> str | None:
+        """Return the code that may run before the fork; None: start a new interpreter."""
+        if self.argv[0] == "master":
+            # with its name, each gets its own hash seed, on which the replicated state must not depend
+            return f"{imports.LIBRARIES}# {self.name}" if self.patch else imports.MASTER
+        return imports.EXECUTOR if IN_TEST and not self.patch else None
 
     @property
     def running(self) -> bool:
@@ -409,15 +420,15 @@ class Cluster:
         self, *args: str, timeout_s: float = 30.0, check: bool = False, input: str | None = None
     ) -> subprocess.CompletedProcess[str]:
         """Run `tiflow ARGS` with this cluster. `check`: fail if the exit code is not 0."""
-        done = subprocess.run(
-            [sys.executable, "-m", "tiflow", *args],
-            capture_output=True,
-            text=True,
-            check=False,
+        program = ["-m", "tiflow", *args]
+        if self._forks and IN_TEST and input is None:
+            run = partial(forked.run, imports.of_command(args), program)
+        else:
+            run = partial(subprocess.run, [sys.executable, *program], capture_output=True, text=True, input=input)
+        done = run(
             cwd=self.directory,
             env=self._env | {"TIFLOW_MASTER_ADDRS": self.master_addrs} | self._tls_environment(),
             timeout=timeout_s * SLOWDOWN,
-            input=input,
         )
         output = f"tiflow {' '.join(args)} ended with {done.returncode}\n{done.stdout}\n{done.stderr}"
         assert not check or done.returncode == 0, output
@@ -495,7 +506,7 @@ class Cluster:
         if self._network is not None:
             argv += ["--insecure"] if self.tls is None else []
             prefix = [*self._network.on(name), *prefix]
-        forks = self._forks and kind == "master" and not prefix
+        forks = self._forks and not prefix
         self._processes[name] = Process(name, argv, self.directory / f"{name}.log", self._env, prefix, forks=forks)
 
     def _authority(self) -> Tls:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import REPOSITORY, Cluster
+from tests.cluster.harness import Cluster
 from tests.cluster.submissions import Submissions, assert_no_job_was_lost
 from tests.cluster.volumes import MIB, PowerCut
 from tiflow.errors import NotFound
@@ -48,11 +48,8 @@ def test_a_power_cut_loses_nothing_that_was_acknowledged(power: PowerCut, new_cl
 
 
 def test_masters_that_do_not_sync_lose_jobs(power: PowerCut, new_cluster: NewCluster, tmp_path: Path):
-    patches = tmp_path / "patches"
-    patches.mkdir()
-    (patches / "sitecustomize.py").write_text("import os\nos.fdatasync = lambda fd: None\n")
-    environment = {"PYTHONPATH": f"{patches}:{REPOSITORY}"}
-    cluster = new_cluster(executors=0, data_dir=tmp_path, master_config=CONFIG, env=environment)
+    patches = dict.fromkeys(("m1", "m2", "m3"), "import os; os.fdatasync = lambda fd: None")
+    cluster = new_cluster(executors=0, data_dir=tmp_path, master_config=CONFIG, patches=patches)
     submissions = Submissions(cluster.client())
     submissions.wait_for_more(50)
 

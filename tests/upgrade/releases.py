@@ -25,13 +25,16 @@ def lead(cluster: Cluster, name: str) -> None:
 
 
 def patch(tree: Path) -> str:
-    """Return code for `Cluster.patch` that makes a process run the tiflow in a directory."""
-    return f"import sys; sys.path.insert(0, {str(tree)!r})"
+    """Return code for `Cluster.patch` that makes a process run the tiflow in a directory, and cache its bytecode."""
+    return f"import sys; sys.path.insert(0, {str(tree)!r}); sys.dont_write_bytecode = False"
 
 
 def cli(tree: Path, *args: str) -> subprocess.CompletedProcess[str]:
     """Run the command line of the tiflow in a directory."""
-    argv, env = [sys.executable, "-m", "tiflow", *args], os.environ | {"PYTHONPATH": str(tree)}
+    argv, env = (
+        [sys.executable, "-m", "tiflow", *args],
+        os.environ | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""},
+    )
     return subprocess.run(argv, cwd=tree, env=env, capture_output=True, text=True, check=False)
 
 

@@ -59,7 +59,9 @@ def test_every_planted_bug_is_found(pool):
     tasks = [Task(seed, weather=name, bug=name) for name, plant in PLANTS.items() for seed in plant.seeds]
     assert {task.bug for task in tasks} | set(STORIES) == set(PLANTS), "each planted bug needs seeds or a story"
 
-    found = {task.bug for task, _ in _findings(pool, tasks)}
+    first = [task for task in tasks if task.seed == PLANTS[task.bug].seeds[0]]
+    found = {task.bug for task, _ in _findings(pool, first)}
+    found |= {task.bug for task, _ in _findings(pool, [task for task in tasks if task.bug not in found])}
 
     assert {task.bug for task in tasks} - found == set()
     assert _findings(pool, [task._replace(bug=None) for task in tasks]) == []

@@ -1,13 +1,12 @@
 """Fixtures that start a real executor process and a fake leader."""
 
-# ruff: noqa: ASYNC220, ASYNC230, ASYNC240  a test may block
+# ruff: noqa: ASYNC230, ASYNC240  a test may block
 
 import asyncio
 import contextlib
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +15,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests import imports
+from tests.forked import Forked
 from tests.hanging import HangingShare, hanging_share
 from tests.leftovers import remove_cgroup
 from tests.ports import free_port
@@ -26,7 +27,6 @@ import sys, msgspec
 from tiflow.config.settings import ExecutorConfig
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
-assert "grpc" not in sys.modules
 try:
     sys.exit(run(msgspec.json.decode(sys.argv[1], type=ExecutorConfig)))
 except TiflowError as error:
@@ -212,7 +212,7 @@ def first_child(pid: int) -> int:
 
 @dataclass
 class Executor:
-    process: "subprocess.Popen[bytes]"
+    process: Forked
     address: str
     data_dir: Path
     seen: set[int] = field(default_factory=set)
@@ -299,9 +299,11 @@ async def start(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
             "slots": 1,
         } | settings
         with open(tmp_path / f"output-{len(executors)}", "wb") as output:
-            process = subprocess.Popen(
-                [sys.executable, "-c", _START, msgspec.json.encode(config).decode()],
+            process = Forked(
+                imports.AGENT,
+                ["-c", _START, msgspec.json.encode(config).decode()],
                 cwd=Path(__file__).parents[3],
+                env=os.environ,
                 stdout=output,
                 stderr=output,
             )
