@@ -169,10 +169,13 @@ def restart(cluster: Cluster, name: str, release: str) -> None:
 
 
 def finalize(client: tiflow.Client) -> str:
-    """Return the error of a finalization that must fail."""
-    with pytest.raises(tiflow.FailedPrecondition) as error:
-        client.finalize_upgrade()
-    return str(error.value)
+    """Return the error of a finalization that must fail; "" if an older leader has not seen a newer master yet."""
+    try:
+        if client.finalize_upgrade() == FORMAT:
+            pytest.fail("the upgrade was finalized")
+    except tiflow.FailedPrecondition as error:
+        return str(error)
+    return ""
 
 
 def load(client: tiflow.Client, stop: Event) -> Iterator[str]:
