@@ -68,6 +68,10 @@ CACHE_BYTECODE := $(PY) -m compileall -q tiflow tests && PYTHONDONTWRITEBYTECODE
 TEST_PROCESSES := 4
 TEST_ENV := TIFLOW_TEST_SLOWDOWN=$${TIFLOW_TEST_SLOWDOWN:-2}
 
+.PHONY: rest_test
+rest_test: dev-setup  ## Test the REST API with generated requests (downloads schemathesis); REST_ARGS="-n 200" for more
+	$(PY) -m tests.rest $(REST_ARGS)
+
 .PHONY: sim
 sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage with N/5; prints how to repeat a failure
 	$(PY) -m tests.sim.raft $(N) $(SIM_ARGS)

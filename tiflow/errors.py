@@ -60,7 +60,7 @@ class AlreadyExists(Rejected):
 class FailedPrecondition(Rejected):
     """The request is valid, but not in the current state, for example the deletion of a running job."""
 
-    code, http_status, exit_code = "FAILED_PRECONDITION", 412, 5
+    code, http_status, exit_code = "FAILED_PRECONDITION", 409, 5
 
 
 class ResourceExhausted(Rejected):

@@ -130,6 +130,11 @@ class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
         )
 
 
+class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    #: host names by which clients may call the REST API, besides localhost and those of the masters
+    allowed_hosts: tuple[str, ...] = ()
+
+
 class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     name: str = ""  #: name of this master; "": the advertise address
     addr: str = "127.0.0.1:10240"
@@ -140,6 +145,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     keepalive_interval: str = "500ms"
     keepalive_stretch_max: str = "6s"
     raft: RaftSettings = RaftSettings()
+    http: HttpConfig = HttpConfig()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
     backup: BackupConfig = BackupConfig()
@@ -298,6 +304,11 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     _check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))
+    for host in config.http.allowed_hosts:
+        if not re.fullmatch(r"[\w.-]+", host):
+            raise InvalidArgument(
+                f"{where('http.allowed-hosts')} = {show(host)}: must be a host name, without scheme, port or wildcard"
+            )
     if config.http_addr and http_addr == addr:
         raise InvalidArgument(f"{where('http-addr')} = {http_addr}: is also the address of addr; use another port")
     if not config.data_dir:

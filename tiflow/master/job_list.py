@@ -33,7 +33,7 @@ async def list_jobs(state: State, archive: Archive | None, request: api.ListJobs
             page = await _with_archived(page, state, archive, wanted, request.before_uid, limit)
         except Unavailable as error:
             warning = f"archived jobs are missing: {error}"
-    return JobPage(page.jobs, page.next, warning)
+    return JobPage(page.jobs, page.next, warning, state.job_counts())
 
 
 async def _first(jobs: Iterable[JobInfo], limit: int) -> JobPage:

@@ -50,7 +50,9 @@ from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
 from tiflow.web.app import build
+from tiflow.web.guard import Guard
 from tiflow.web.members import MemberRoutes
+from tiflow.web.router import api_routes
 from tiflow.web.server import WebServer
 
 STOP_GRACE_S = 2.0
@@ -272,7 +274,7 @@ class _Master:
             self.raft, self.machine, others, cluster.ask_status, self.channels, self.copy.after_replaced_state
         )
         framework = FrameworkService(self.service, self.proposer, self.channels)
-        api = Api(
+        api = self.api = Api(
             self.config.name,
             lambda: self.service.leader,
             self.channels,
@@ -308,19 +310,20 @@ class _Master:
         if listener is None:
             yield ""
             return
-        # this port does not authenticate its callers: if the cluster uses certificates, it only serves reads here
-        members = MemberRoutes(lambda: self.machine.state, self.channels, read_only=self.tls is not None)
+        members = MemberRoutes(lambda: self.machine.state, self.channels)
         app = build(
             lambda: self.machine.state,
             self.raft.status,
             lambda: self.lag.worst_s,
             self._metadata_state,
             self.service.samples,
-            members,
+            api_routes(self.api, members),
             lambda: self.comparison.difference is not None,
             lambda: {"master": self.clock.offsets_ms(), "executor": self.service.executor_clocks_ms()},
         )
-        server = WebServer(app, self.tls, self.budget.http)
+        addresses = (self.config.http_addr, *(member.address for member in self.members))
+        hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
+        server = WebServer(Guard(app, hosts, self.tls), self.tls, self.budget.http)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
             host, port = listener.getsockname()[:2]

@@ -1,8 +1,8 @@
 """Dispatches client requests: handled here if this master is the leader, otherwise forwarded to the leader."""
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Any, TypeVar
 
 import grpc
 import structlog
@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
-from tiflow.rpc.api import METHODS, Request, check_request_size, decode_request, encode
+from tiflow.rpc.api import METHODS, Request, check_request_size, decode_reply, decode_request, encode, encode_request
 from tiflow.rpc.callers import FORWARDED, USER
 from tiflow.rpc.channels import Channels, Metadata
 from tiflow.rpc.status import from_rpc_error, is_ours
@@ -19,6 +19,7 @@ from tiflow.spec.counting import has_more_values
 FORWARD_TIMEOUT_S = 15.0
 INLINE_VALUES_MAX = 2_000  #: a request with more values is counted and decoded in a thread
 
+T = TypeVar("T")
 log = structlog.get_logger()
 
 
@@ -85,11 +86,28 @@ class Api:
             return
         except NotLeader as error:
             leader = _address(error, caller)
+        call: Any = self._channels.forward_stream(leader, kind, data, metadata=self._metadata(caller))
         try:
-            async for part in self._channels.forward_stream(leader, kind, data, metadata=self._metadata(caller)):
+            async for part in call:
                 yield part
         except grpc.RpcError as failure:
             raise _forward_error(failure, leader, kind) from None
+        finally:
+            call.cancel()  # otherwise the leader continues until a garbage collection
+
+    # ---- for the REST API: `web.route.Master`
+
+    async def ask(self, request: Request[T], by: str) -> T:
+        kind = type(request)
+        return decode_reply(kind, await self.answer(kind, encode_request(request), Caller(by, FORWARD_TIMEOUT_S)))
+
+    async def stream(self, request: Request[T], by: str) -> AsyncGenerator[T, None]:
+        async for part in self.answers(type(request), encode_request(request), Caller(by)):
+            yield decode_reply(type(request), part)
+
+    async def compute(self, work: Callable[[], T], by: str) -> T:
+        current_caller.set(by)
+        return await offload(work)
 
     def _check_leader(self, kind: type[Request[Any]]) -> None:
         """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""

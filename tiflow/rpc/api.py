@@ -512,14 +512,14 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
 def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:
     """Decode a reply. Raises Internal if it is invalid."""
     try:
-        reply: Reply = _decoder(_reply_type(kind))(data)
+        reply: Reply = _decoder(reply_type(kind))(data)
     except ValueError as error:
         raise Internal(f"the reply to {kind.__name__} cannot be decoded: {error}") from None
     return reply
 
 
 @cache
-def _reply_type(kind: type[Request[Any]]) -> Any:
+def reply_type(kind: type[Request[Any]]) -> Any:
     return get_args(kind.__orig_bases__[0])[0]  # type: ignore[attr-defined]
 
 

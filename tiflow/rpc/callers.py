@@ -25,7 +25,7 @@ def own_name() -> str:
         user = getpass.getuser()
     except (KeyError, OSError):  # the user of a container may have no name
         user = str(os.getuid())
-    return _printable(f"{user}@{socket.gethostname()}")
+    return printable(f"{user}@{socket.gethostname()}")
 
 
 class Callers:
@@ -37,12 +37,12 @@ class Callers:
 
     def name(self, context: Any) -> str:
         """Return the caller's name in a call with this server context: at most BY_CHARS_MAX printable characters."""
-        sent = _printable(_metadata(context).get(USER, b"")) if self._accepts_sent_name(context) else ""
-        return sent or _common_name(context) or _printable(_host(context.peer()))
+        sent = printable(_metadata(context).get(USER, b"")) if self._accepts_sent_name(context) else ""
+        return sent or _common_name(context) or printable(_host(context.peer()))
 
     def forwarder(self, context: Any) -> str:
         """Return the name of the master that has forwarded a call; "" if none has."""
-        return _printable(_metadata(context).get(FORWARDED, "")) if self._accepts_sent_name(context) else ""
+        return printable(_metadata(context).get(FORWARDED, "")) if self._accepts_sent_name(context) else ""
 
     def _accepts_sent_name(self, context: Any) -> bool:
         if self._tls is None:
@@ -59,7 +59,7 @@ def _metadata(context: Any) -> dict[str, Any]:
 
 
 def _common_name(context: Any) -> str:
-    return _printable(next(iter(context.auth_context().get("x509_common_name", ())), b""))
+    return printable(next(iter(context.auth_context().get("x509_common_name", ())), b""))
 
 
 def _host(peer: str) -> str:
@@ -67,7 +67,7 @@ def _host(peer: str) -> str:
     return unquote(peer).partition(":")[2].rpartition(":")[0].strip("[]")
 
 
-def _printable(text: bytes | str) -> str:
+def printable(text: bytes | str) -> str:
     """Remove characters that could move the cursor of a terminal or reverse the direction of text."""
     if isinstance(text, bytes):
         text = text.decode(errors="replace")

@@ -41,7 +41,7 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     state, token = draft.state, command.token
     if (existing := state.jobs.get(spec.id)) is not None and existing.token == token:
         return existing
-    if state.format >= Submission.since and (earlier := repeated(state, spec.id, token, command.token_at_ms)):
+    if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
     if state.format >= Submission.since:

@@ -22,15 +22,16 @@ def parse_token(token: str) -> tuple[str, int]:
     return (found[1], int(found[2])) if found else (token, 0)
 
 
-def repeated(state: State, job_id: str, token: str, token_at_ms: Millis) -> Submission | None:
-    """Return the earlier submission of this job with this token; None: there was none.
+def repeated(state: State, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
+    """Return the earlier submission of this job with this token; None: there was none. `any_id`: the leader has
+    chosen the id, so it may differ.
 
     Raises:
         FailedPrecondition: There may have been one, which the state no longer has.
     """
     client, number = parse_token(token)
     known = state.submissions.get(client)
-    if known is not None and (known.number, known.id) == (number, job_id):
+    if known is not None and known.number == number and (any_id or known.id == job_id):
         return known
     if known is not None and number < known.number:
         raise FailedPrecondition(f"job {job_id}: the request is outdated; its client has submitted a newer job since")

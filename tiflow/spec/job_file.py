@@ -84,7 +84,7 @@ from tiflow.spec.model import (
 from tiflow.spec.parse import master_work, parse_resources, parse_selector
 from tiflow.spec.sources import STDLIB, lines
 from tiflow.toml import check_keys, read_toml, type_error
-from tiflow.values import parse_bytes, parse_duration_ms
+from tiflow.values import parse_bytes, parse_duration_ms, show
 
 
 class PlacementFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -187,13 +187,20 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
             remedy.
     """
     path = os.fspath(path)
-    tree = read_toml(path, "job file")
+    # of a symbolic link: the directory of the link
+    return parse_job(read_toml(path, "job file"), path, Path(path).parent.resolve(), id)
+
+
+def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str = "") -> JobSpec:
+    """Convert the content of a job file, whose name in errors is `path`. With `directory` None it comes from another
+    machine: its paths must be absolute, and nothing on this machine is read. Raises InvalidArgument."""
     _check_all_keys(tree, path)
     try:
         file = msgspec.convert(tree, JobFile)
     except msgspec.ValidationError as error:
         raise type_error(error, tree, lambda key: f"{path}: {key}") from None
-    directory = Path(path).parent.resolve()  # of a symbolic link: the directory of the link
+    for group in (file, *file.group) if directory is None else ():
+        _check_absolute(group, path)
     if file.type not in ("", *SIMPLE) and not file.group:
         groups: tuple[GroupSpec, ...] = (_job_master(file, f"{path}: ", directory),)
     elif file.config:
@@ -224,6 +231,18 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
     )
 
 
+def _check_absolute(file: GroupFile, path: str) -> None:
+    names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
+    names += [("path", entry) for entry in file.path or ()] + [("argv", one) for one in file.argv[:1] if "/" in one]
+    for key, name in names:
+        if name is not None and not name.startswith(("/", "{item}", STDLIB)):
+            raise InvalidArgument(f"{path}: {key} = {show(name)}: must be an absolute path on the executors")
+
+
+def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, ...]:
+    return tuple(str((directory / entry).resolve()) if directory else entry for entry in entries)
+
+
 def _check_all_keys(tree: dict[str, Any], path: str) -> None:
     check_keys(tree, JobFile, path)
     groups = tree.get("group")
@@ -234,12 +253,12 @@ def _check_all_keys(tree: dict[str, Any], path: str) -> None:
             check_keys(group, GroupFile, path, f"group[{at}].")
 
 
-def _group(file: GroupFile, at: str, directory: Path, placement: PlacementFile | None) -> GroupSpec:
+def _group(file: GroupFile, at: str, directory: Path | None, placement: PlacementFile | None) -> GroupSpec:
     group = _group_spec(file, at, _work(file, at, directory), file.placement or placement)
     return msgspec.structs.replace(
         group,
         **_items(file, at, directory),
-        directory=str(directory) if file.outputs is None else "",
+        directory=str(directory or "") if file.outputs is None else "",
         outputs=file.outputs or (),
     )
 
@@ -261,7 +280,7 @@ def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile |
     )
 
 
-def _job_master(file: JobFile, at: str, directory: Path) -> GroupSpec:
+def _job_master(file: JobFile, at: str, directory: Path | None) -> GroupSpec:
     """Return the group of the job master, with which a framework job starts."""
     if near := difflib.get_close_matches(file.type, SIMPLE, n=1, cutoff=0.85):
         raise InvalidArgument(f'{at}type = "{file.type}": is not known; did you mean "{near[0]}"?')
@@ -284,7 +303,7 @@ def _job_master(file: JobFile, at: str, directory: Path) -> GroupSpec:
             "name": file.name if file.name != _NAME else "",
         },
     )
-    path = tuple(str((directory / entry).resolve()) for entry in file.path or ())
+    path = _import_path(file.path or (), directory)
     group = _group_spec(file, at, master_work(file.type, file.config, path, at=at), file.placement)
     return msgspec.structs.replace(group, name=MASTER_GROUP, selectors=(*group.selectors, advertised(file.type)))
 
@@ -313,7 +332,7 @@ def _retry(file: GroupFile, at: str) -> RetryPolicy:
     )
 
 
-def _work(file: GroupFile, at: str, directory: Path) -> Work:
+def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
     kind = file.type or ("python" if file.function else "command" if file.argv else "")
     if kind not in SIMPLE:
         given = f'type = "{file.type}": is not known' if file.type else "type is missing"
@@ -325,12 +344,12 @@ def _work(file: GroupFile, at: str, directory: Path) -> Work:
             raise InvalidArgument(
                 f'{at}function is missing; write function = "MODULE:FUNCTION", for example "wordcount:count_words"'
             )
-        path = file.path if file.path is not None else (".",)
-        return Python(function=file.function, path=tuple(str((directory / entry).resolve()) for entry in path))
+        path = file.path if file.path is not None else (".",) if directory else ()
+        return Python(function=file.function, path=_import_path(path, directory))
     _refuse_others(at, "command", function=file.function, path=file.path)
     if not file.argv:
         raise InvalidArgument(f'{at}argv is missing; write the program and its arguments: argv = ["sleep", "1"]')
-    return command(file.argv, file.env, file.cwd, file.result, str(directory))
+    return command(file.argv, file.env, file.cwd, file.result, str(directory or "/"))
 
 
 def command(
@@ -353,7 +372,7 @@ def _refuse_others(at: str, kind: str, **fields: Any) -> None:
             raise InvalidArgument(f'{at}{name}: has no effect with type = "{kind}"; remove it, or change the type')
 
 
-def _items(file: GroupFile, at: str, directory: Path) -> dict[str, Any]:
+def _items(file: GroupFile, at: str, directory: Path | None) -> dict[str, Any]:
     """Return the fields of a GroupSpec that describe its items. Items in other files are read at submission."""
     sources = {
         "items": file.items,
@@ -370,10 +389,10 @@ def _items(file: GroupFile, at: str, directory: Path) -> dict[str, Any]:
             "count": 0,
             "items_glob": pattern
             if pattern.startswith(STDLIB)
-            else os.path.join(glob.escape(str(directory)), pattern),
+            else os.path.join(glob.escape(str(directory or "/")), pattern),
         }
     if file.items_file not in (None, "-"):
-        return {"count": 0, "items_file": str(directory / str(file.items_file))}
+        return {"count": 0, "items_file": str(Path(directory or "/", str(file.items_file)))}
     if file.items is None and file.items_file is None:
         return {"count": 1 if file.count is None else file.count}
     try:

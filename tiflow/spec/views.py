@@ -134,6 +134,7 @@ class JobPage(Struct, frozen=True):
     jobs: tuple[JobInfo, ...]
     next: int = 0  #: `before_uid` of the next page; 0 on the last page
     warning: str = ""  #: why archived jobs are missing; "" if none are
+    counts: dict[str, int] = {}  #: all jobs, by state
 
 
 class Ended(Struct, frozen=True):

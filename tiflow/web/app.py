@@ -1,6 +1,6 @@
-"""The HTTP server at `--http-addr`: health, readiness, metrics, and the routes of job masters."""
+"""The HTTP server at `--http-addr`: health, readiness, metrics, and the REST API."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -16,7 +16,7 @@ from tiflow.log import dropped_lines
 from tiflow.raft.api import NodeStatus
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state import State
-from tiflow.web.members import METHODS, MemberRoutes
+from tiflow.web.router import no_route
 
 #: maximum number of committed entries that a ready master has not applied yet
 READY_LAG_MAX = 1_000
@@ -144,7 +144,7 @@ def build(
     lag: Callable[[], float],
     metadata: Callable[[], Any],
     samples: Callable[[], Iterable[tuple[str, str, pb.Sample]]],
-    members: MemberRoutes,
+    api: Sequence[Route],
     differs: Callable[[], bool] = lambda: False,
     clocks: Callable[[], dict[str, dict[str, int]]] = dict,
 ) -> Starlette:
@@ -175,14 +175,7 @@ def build(
     async def metrics(_: Request) -> Response:
         return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
-    async def member(request: Request) -> Response:
-        return await members(request)
-
-    return Starlette(
-        routes=[
-            Route("/healthz", healthz),
-            Route("/readyz", readyz),
-            Route("/metrics", metrics),
-            Route("/api/v1/jobs/{id}/{path:path}", member, methods=METHODS),
-        ]
-    )
+    routes = [Route("/healthz", healthz), Route("/readyz", readyz), Route("/metrics", metrics), *api]
+    app = Starlette(routes=routes, exception_handlers={404: no_route, 405: no_route})
+    app.router.redirect_slashes = False  # behind a proxy, the address would be wrong
+    return app

@@ -11,23 +11,27 @@ from collections.abc import Callable
 from typing import Final
 
 import grpc
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import JSONResponse, Response
+from starlette.requests import Request
+from starlette.responses import Response
 
-from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, TiflowError, Unavailable
+from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.framework.port import BODY_BYTES_MAX, MASTER, MASTER_GROUP, RESERVED_ROUTES, name_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.status import from_rpc_error
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
+from tiflow.web.errors import error_response
+from tiflow.web.route import read_body
 
 ANSWER_TIMEOUT_S: Final = 30.0
 HEADERS_MAX: Final = 64
 METHODS: Final = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
-#: headers that are not forwarded: they concern a single connection (RFC 9110, 7.6.1), are set again, or are secret
+#: headers that are not forwarded: they concern a single connection (RFC 9110, 7.6.1), are set again, are secret,
+#: or would let other sites in
 _SKIP = frozenset(
     {
+        "access-control-allow-origin",
         "authorization",
         "connection",
         "content-length",
@@ -37,6 +41,7 @@ _SKIP = frozenset(
         "keep-alive",
         "proxy-authorization",
         "server",
+        "set-cookie",
         "te",
         "trailer",
         "transfer-encoding",
@@ -46,25 +51,19 @@ _SKIP = frozenset(
 
 
 class MemberRoutes:
-    """Forwards requests to members. With `read_only` only GET and HEAD are served: the callers are not authenticated,
-    although the cluster uses certificates."""
+    """Forwards requests to members."""
 
-    def __init__(self, state: Callable[[], State], channels: Channels, *, read_only: bool) -> None:
+    def __init__(self, state: Callable[[], State], channels: Channels) -> None:
         self._state = state
         self._channels = channels
-        self._read_only = read_only
 
     async def __call__(self, request: Request) -> Response:
         try:
             return await self._forward(request)
         except TiflowError as error:
-            return JSONResponse({"error": error.code, "message": str(error)}, status_code=error.http_status)
+            return error_response(error)
 
     async def _forward(self, request: Request) -> Response:
-        if self._read_only and request.method not in ("GET", "HEAD"):
-            raise PermissionDenied(
-                f"{request.method}: this port does not authenticate its callers; only GET and HEAD are allowed"
-            )
         state = self._state()
         job = state.jobs.get(request.path_params["id"])
         if job is None or not job.spec.framework:
@@ -77,7 +76,7 @@ class MemberRoutes:
             path=path,
             query=request.url.query,
             headers=dict([(key, value) for key, value in request.headers.items() if key not in _SKIP][:HEADERS_MAX]),
-            body=await _body(request),
+            body=await read_body(request, BODY_BYTES_MAX),
         )
         stub = self._channels.executor(_address(state, job, name, group, index))
         try:
@@ -120,15 +119,3 @@ def _address(state: State, job: Job, name: str, group: str, index: int) -> str:
             return state.executors[placement.executor].address
     member = f"worker {name}" if name else "the job master"
     raise Unavailable(f"{member} of job {job.id} is not running")
-
-
-async def _body(request: Request) -> bytes:
-    body = bytearray()
-    try:
-        async for chunk in request.stream():
-            body += chunk
-            if len(body) > BODY_BYTES_MAX:
-                raise ResourceExhausted(f"body: must have at most {BODY_BYTES_MAX} bytes")
-    except ClientDisconnect:
-        raise InvalidArgument("body: the connection was closed before its end") from None
-    return bytes(body)

@@ -2,17 +2,19 @@
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
 import uvicorn
-from starlette.applications import Starlette
+from starlette.types import ASGIApp
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
 from tiflow.rpc.tls import Tls
+from tiflow.web.guard import COMMON_NAME
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
 HEADERS_BYTES_MAX: Final = 8 << 10
@@ -23,7 +25,7 @@ UNPARSED_BYTES_MAX: Final = 2 << 20
 class WebServer(uvicorn.Server):
     """Accepts connections itself, because uvicorn only learns of a connection after its TLS handshake."""
 
-    def __init__(self, app: Starlette, tls: Tls | None = None, connections_max: int = HTTP_MAX) -> None:
+    def __init__(self, app: ASGIApp, tls: Tls | None = None, connections_max: int = HTTP_MAX) -> None:
         super().__init__(
             uvicorn.Config(
                 app,
@@ -34,7 +36,10 @@ class WebServer(uvicorn.Server):
                 ws="none",
                 timeout_graceful_shutdown=2,
                 h11_max_incomplete_event_size=HEADERS_BYTES_MAX,
-                # clients need no certificate, because those that read metrics or check health usually have none
+                proxy_headers=False,  # the address of a caller is its name in the history of jobs
+                # optional, because clients that read metrics or check health usually have none; see `Guard`
+                ssl_cert_reqs=ssl.CERT_OPTIONAL,
+                ssl_ca_certs=tls.ca_path if tls is not None else None,
                 ssl_certfile=tls.cert_path if tls is not None else None,
                 ssl_keyfile=tls.key_path if tls is not None else None,
             )
@@ -117,6 +122,9 @@ class _Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        if certificate := transport.get_extra_info("peercert"):
+            names = (value for part in certificate["subject"] for key, value in part if key == "commonName")
+            self.app_state[COMMON_NAME] = next(names, "")
         self.flow = _ParserFlow(transport, self._changed)
         self._open = True
 

@@ -82,10 +82,9 @@ async def ask(
     headers: dict[str, str] | None = None,
     body: bytes = b"",
     executors: Executors | None = None,
-    read_only: bool = False,
 ) -> tuple[Response, Executors]:
     executors = executors or Executors(pb.AskMemberReply(status=200, body=b"answer"))
-    routes = MemberRoutes(lambda: cluster.state, executors, read_only=read_only)  # type: ignore[arg-type]
+    routes = MemberRoutes(lambda: cluster.state, executors)  # type: ignore[arg-type]
     scope = {
         "type": "http",
         "method": method,
@@ -160,18 +159,10 @@ async def test_connection_headers_and_secrets_are_not_forwarded(cluster: Cluster
     assert not {"connection", "server"} & set(response.headers)
 
 
-@pytest.mark.parametrize(("method", "status"), [("GET", 200), ("HEAD", 200), ("POST", 403), ("DELETE", 403)])
-async def test_unauthenticated_callers_can_only_read(cluster: Cluster, method: str, status: int):
-    response, executors = await ask(cluster, "x", method=method, read_only=True)
-
-    assert response.status_code == status
-    assert bool(executors.asked) is (status == 200)
-
-
 async def test_a_body_that_is_too_large_is_refused(cluster: Cluster):
     response, executors = await ask(cluster, "x", method="PUT", body=bytes(BODY_BYTES_MAX + 1))
 
-    assert response.status_code == 429
+    assert response.status_code == 413
     assert not executors.asked
 
 

@@ -1,0 +1,187 @@
+"""The REST API of real masters."""
+
+import json
+import re
+import ssl
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from http.client import HTTPConnection, HTTPSConnection
+from typing import Any
+
+import pytest
+
+from tests.cluster.harness import Cluster, eventually
+from tiflow.web.routes import PREFIX, ROUTES
+
+WAITS = {"argv": ["true"], "selectors": ["nowhere"]}
+#: a request to each route that changes nothing
+EACH = [(route.method, re.sub(r"{\w+}", "none", route.path)) for route in ROUTES]
+BODIES = {"leader/resign": {"to": "none"}, "jobs": WAITS | {"project": "missing"}}
+
+
+class Http:
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
+        self.address, self._tls = address, tls
+
+    def send(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
+        connection = HTTPSConnection(self.address, context=self._tls) if self._tls else HTTPConnection(self.address)
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body)
+        named = {
+            name.replace("_", "-"): text for name, text in ({"content_type": "application/json"} | headers).items()
+        }
+        try:
+            connection.request(method, path if path.startswith("/") else PREFIX + path, data, named)
+            response = connection.getresponse()
+            answer = json.load(response)
+        finally:
+            connection.close()
+        assert response.status == 200 or answer.keys() == {"code", "message", "details"}
+        assert response.status != 503 or response.headers["retry-after"]
+        assert "sandbox" in response.headers["content-security-policy"]
+        return response.status, answer
+
+    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Any:
+        status, answer = self.send(method, path, body, **headers)
+        assert status == 200, answer
+        return answer
+
+    def all(self, path: str, key: str, *fields: str) -> list[Any]:
+        """Return fields of the entries of all pages."""
+        pages = [self("GET", path)]
+        while token := pages[-1]["next_page_token"]:
+            pages.append(self("GET", f"{path}&page_token={token}"))
+        return ["/".join(str(entry[name]) for name in fields) for page in pages for entry in page[key]]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=3, executors=1, slots=3, master_config={"http": {"allowed-hosts": ["jobs.example"]}}) as one:
+        yield one
+
+
+@pytest.fixture
+def http(cluster: Cluster) -> Http:
+    """A follower."""
+    return Http(cluster.http_addresses[min(set(cluster.masters) - {cluster.wait_leader()})])
+
+
+def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
+    group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "attempts": 1, "env": {"A": "hidden"}}
+    body = {"group": [group | {"name": name} for name in "ab"]}
+    job, again = (http("POST", "jobs", body, idempotency_key="once") for _ in range(2))
+    path = f"jobs/{job['id']}"
+
+    ended = http("GET", f"{path}?wait=30s&include_config=true")
+
+    assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "Failed", "JOB_FAILED")
+    assert ended["spec"]["groups"][0]["work"]["env"] == {"A": "******"}
+    assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
+    assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
+    http("POST", f"{path}/retry", {"group": "a"})
+    http("GET", f"{path}?wait=30s")
+    assert "retried/127.0.0.1" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
+    assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)
+    assert http.send("POST", "jobs", body, idempotency_key="once")[0] == 409
+
+
+def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
+    http("PUT", "projects/paged", {"weight": 2})
+    for number, action in enumerate(("pause", "cancel", "resume", "pause", "pause", "cancel")):
+        http("POST", "jobs", WAITS | {"id": f"p{number}", "project": "paged"})
+        http("POST", f"jobs/p{number}/{action}")
+
+    for query, numbers in {"project=paged": "543210", "state=Paused&state=Canceled": "54310", "q=p2": "2"}.items():
+        for size in (1, 2, 5_000):
+            ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
+            assert "".join(id[1] for id in ids if id[0] == "p") == numbers
+    first = http("GET", "jobs?state=Paused&page_size=1")
+    assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
+
+
+def test_a_repeated_trigger_starts_one_run(http: Http):
+    http("POST", "schedules", {"name": "s", "cron": "0 0 29 2 *", "job": WAITS})
+    first = http("POST", "schedules/s/trigger", idempotency_key="k")
+    eventually(lambda: http("GET", "masters")["masters"][0]["clock_at_ms"] > first["submitted_at_ms"] + 1_000)
+    assert http("POST", "schedules/s/trigger", idempotency_key="k")["id"] == first["id"]
+
+
+def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
+    selectors = [{"label": "zone", "target": "eu", "op": "Eq"}]
+    config = b64encode(b'{"source-url": "http://user:hidden@host/", "password": "hidden"}').decode()
+    http("POST", "jobs", {"id": "engine", "type": "FakeJob", "config": config, "selectors": selectors})
+
+    job = http("GET", "jobs/engine?include_config=true")
+
+    assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
+    assert json.loads(b64decode(job["config"])) == {"source-url": "http://user:******@host/", "password": "******"}
+    assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
+    assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
+    leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]
+    assert leaders == [http("GET", "leader")["advertise_addr"]] == [cluster.addresses[cluster.wait_leader()]]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status", "text"),
+    [
+        ("POST", "jobs", {"argv": ["true"], "atempts": 2}, 400, "did you mean attempts?"),
+        ("POST", "jobs", {"argv": ["true"], "priority": 10**30}, 400, "priority"),
+        ("POST", "jobs", {"argv": ["true"], "items-file": "-"}, 400, "must be an absolute path"),
+        ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
+        ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "must be a JSON object"),
+        ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
+        ("POST", "executors/e1/drain", {"deadline_ms": 10**30}, 400, "too large"),
+        ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
+        ("GET", "jobs?stat=Failed", None, 400, "did you mean state?"),
+        ("GET", "jobs/j/cancel", None, 405, "use POST"),
+        ("GET", "nothing", None, 404, "/openapi.json"),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_errors_name_the_mistake(http: Http, method: str, path: str, body: Any, status: int, text: str):
+    found, answer = http.send(method, path, body)
+    assert (found, text in answer["message"]) == (status, True), answer
+
+
+def test_other_sites_can_use_no_route(http: Http):
+    for method, path in [*EACH, ("POST", "jobs/j/master/x"), ("GET", "jobs/j/workers/w/x"), ("GET", "/openapi.json")]:
+        for host in ("evil.example", "127.0.0.1.evil.example", "localhost@evil.example", ""):
+            assert http.send(method, path, host=host)[0] == 403
+        if method != "GET":
+            for origin in ("http://evil.example", "null", "http://127.0.0.1:1"):
+                assert http.send(method, path, origin=origin)[0] == 403
+            assert http.send(method, path, sec_fetch_site="same-site")[0] == 403
+            assert http.send(method, path, {}, content_type="text/plain; application/json")[0] == 415
+    http("GET", "/readyz", host="evil.example")
+    for host in ("Jobs.example", "localhost:8", "[::1]:8"):
+        http("PUT", "projects/own", {}, host=host, origin=f"https://{host}", sec_fetch_site="same-origin")
+
+
+def test_with_certificates_every_route_needs_one(new_cluster):
+    cluster = new_cluster(masters=1, executors=0, tls=True)
+    anonymous = Http(cluster.http_addresses["m1"], ssl.create_default_context(cafile=cluster.tls.ca_path))
+    ops = Http(cluster.http_addresses["m1"], cluster.tls.context(server_side=False))
+
+    assert {anonymous.send(*request)[0] for request in [*EACH, ("GET", "jobs/j/workers")]} == {401}
+    assert anonymous("GET", "/readyz")["ready"]
+    assert ops("GET", f"jobs/{ops('POST', 'jobs', WAITS)['id']}/events")["events"][0]["by"] == "ops"
+
+
+def test_every_route_answers_while_masters_are_dead(new_cluster):
+    cluster = new_cluster(masters=3, executors=0)
+    leader = cluster.wait_leader()
+    follower, asked = sorted(set(cluster.masters) - {leader})
+    http = Http(cluster.http_addresses[asked])
+
+    def statuses() -> dict[tuple[str, str], int]:
+        return {one: http.send(*one, BODIES.get(one[1]) if one[0] == "POST" else None)[0] for one in EACH}
+
+    healthy = statuses()
+    assert set(healthy.values()) == {200, 400, 404, 501}
+    cluster.kill(follower)
+    eventually(lambda: statuses() == healthy)
+    cluster.restart(follower)
+    cluster.kill(leader)
+    eventually(lambda: statuses() == healthy, within_s=20)
+    cluster.kill(follower)
+    answered = {path for (_, path), status in statuses().items() if status not in (503, 504)}
+    assert answered == {"masters", "raft/snapshot", "executors/register", "schedules"}, "the last one has no body"

@@ -1,0 +1,78 @@
+"""The routes for executors, masters and projects that do more than pass on a request."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from tiflow.errors import NotFound, Unavailable
+from tiflow.rpc import api
+from tiflow.spec.parse import parse_labels
+from tiflow.spec.views import ProjectInfo
+from tiflow.web.engine import Executor, Master, executor_view, master_view
+from tiflow.web.errors import Unimplemented
+from tiflow.web.route import Call, Page
+
+
+class ExecutorFilter(Page, frozen=True):
+    state: tuple[Literal["alive", "draining", "drained", "gone"], ...] = ()
+    label: Annotated[tuple[str, ...], Meta(description="`key=value`; all must match")] = ()
+    q: Annotated[str, Meta(description="a part of the name")] = ""
+
+
+class Executors(Struct, frozen=True):
+    executors: list[Executor]
+    next_page_token: str
+    total: int
+
+
+class Masters(Struct, frozen=True):
+    masters: list[Master]
+
+
+class Leader(Struct, frozen=True):
+    advertise_addr: str
+    name: str
+    term: int
+
+
+async def list_executors(call: Call) -> Executors:
+    query, after = call.query, call.position(tuple[str, str], ("", ""))
+    labels = parse_labels(query.label, "label").items()
+    found = {
+        (one.name, one.uid): one
+        for one in await call.ask(api.ListExecutors())
+        if (not query.state or one.state in query.state) and labels <= one.labels.items() and query.q in one.name
+    }
+    keys = sorted(key for key in found if key > after)
+    token = call.page_token(keys[query.size - 1]) if len(keys) > query.size else ""
+    return Executors([executor_view(found[key]) for key in keys[: query.size]], token, len(found))
+
+
+async def get_executor(call: Call) -> Executor:
+    found = [one for one in await call.ask(api.ListExecutors()) if one.name == call.path["name"]]
+    if not found:
+        raise NotFound(f"executor {call.path['name'][:128]} not found; GET /api/v1/executors lists the executors")
+    return executor_view(max(found, key=lambda one: one.incarnation))
+
+
+async def register_executor(_: Call) -> None:
+    raise Unimplemented("executors register over their session; start one with `tiflow executor --join`")
+
+
+async def get_project(call: Call) -> ProjectInfo:
+    for project in await call.ask(api.ListProjects()):
+        if project.name == call.path["name"]:
+            return project
+    raise NotFound(f"project {call.path['name'][:128]} not found; GET /api/v1/projects lists the projects")
+
+
+async def list_masters(call: Call) -> Masters:
+    return Masters([master_view(one) for one in await call.ask(api.RaftStatus(all=True))])
+
+
+async def get_leader(call: Call) -> Leader:
+    leaders = [one for one in await call.ask(api.RaftStatus(all=True)) if one.role == "leader"]
+    if not leaders:
+        raise Unavailable("there is no leader; GET /api/v1/masters shows which masters answer")
+    leader = max(leaders, key=lambda one: one.term)
+    return Leader(leader.address, leader.name, leader.term)

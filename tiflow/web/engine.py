@@ -1,0 +1,131 @@
+"""The fields of the REST API of the TiDB tiflow engine (its `engine/proto/master.proto`), added to our views."""
+
+import re
+import tomllib
+from typing import Any, Literal
+
+from msgspec import Struct, json, msgpack
+from msgspec.structs import asdict, replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.job_file import parse_job
+from tiflow.spec.model import Framework, JobSpec, Selector
+from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
+from tiflow.web.route import Parameters
+
+OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
+_THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
+MASK = "******"
+_SECRET_KEY = re.compile(r"pass|pwd|secret|token|key|credential|auth|dsn", re.IGNORECASE)
+_PASSWORD = re.compile(r"(://[^/:@\s]{0,200}:)[^/\s]{1,500}@")
+
+
+class EngineSelector(Parameters, frozen=True):
+    label: str
+    target: str
+    op: Literal["Eq", "Neq", "Regex"]
+
+
+class EngineJob(Parameters, frozen=True):
+    """A long-running job as the TiDB tiflow engine takes it. `config` is JSON or TOML, in base64."""
+
+    type: str
+    config: bytes
+    id: str = ""
+    selectors: tuple[EngineSelector, ...] = ()
+
+
+class JobError(Struct, frozen=True):
+    code: str
+    message: str
+
+
+class Job(JobInfo, frozen=True):
+    """A job. `config`, `selectors` and `spec` are filled only with `include_config`."""
+
+    error: JobError | None = None  # type: ignore[assignment]
+    spec: dict[str, Any] | None = None  # type: ignore[assignment]
+    config: bytes = b""  #: JSON
+    detail: bytes = b""  #: JSON of the status of the job master
+    selectors: tuple[EngineSelector, ...] = ()
+
+
+class Executor(ExecutorInfo, frozen=True):
+    """An executor. `id` is the same as `uid`."""
+
+    id: str = ""
+
+
+class Master(MasterInfo, frozen=True):
+    """A master. If it does not answer, its `role` is "unreachable". `id` is the same as `address`."""
+
+    id: str = ""
+    is_leader: bool = False
+
+
+def job_view(info: JobInfo) -> Job:
+    members = tuple(map(_as_json, info.members))
+    more: dict[str, Any] = {
+        "type": _THEIR_TYPES.get(info.type, info.type),
+        "error": JobError("JOB_FAILED" if info.state == "Failed" else "TASK_FAILED", info.error)
+        if info.error
+        else None,
+        "members": members,
+        "detail": json.encode(members[0].status) if members else b"",
+    }
+    if info.spec is not None:
+        more["spec"] = _masked(info.spec)
+        for group in info.spec.groups[:1]:
+            if isinstance(group.work, Framework):
+                more["config"] = json.encode(_masked(msgpack.decode(group.work.config or b"\x80")))
+            more["selectors"] = tuple(
+                EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
+                for one in group.selectors
+                if one.op in ("eq", "neq", "regex")
+            )
+    return Job(**asdict(info) | more)
+
+
+def executor_view(info: ExecutorInfo) -> Executor:
+    return Executor(**asdict(info), id=info.uid)
+
+
+def master_view(info: MasterInfo) -> Master:
+    return Master(**asdict(info), id=info.address, is_leader=info.role == "leader")
+
+
+def spec_of(job: EngineJob) -> JobSpec:
+    """Raises InvalidArgument."""
+    try:
+        text = job.config.decode()
+        config = json.decode(text) if text.lstrip().startswith("{") else tomllib.loads(text)
+    except ValueError as error:
+        raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
+    spec = parse_job({"type": OUR_TYPES.get(job.type, job.type), "config": config}, "body", None, job.id)
+    selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
+    return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
+
+
+def _as_json(member: MemberInfo) -> MemberInfo:
+    try:
+        json.encode(member.status)
+    except (TypeError, ValueError, RecursionError) as error:  # msgpack has more types
+        return replace(member, status={"unreadable": str(error)})
+    return member
+
+
+def _masked(value: Any, name: str = "") -> Any:
+    """Return a value for JSON, without binary fields, the values of variables, and what looks like a secret."""
+    match value:
+        case Struct():
+            return {key: _masked(one, key) for key, one in asdict(value).items() if not isinstance(one, bytes)}
+        case dict():
+            return {
+                str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else _masked(one, str(key))
+                for key, one in value.items()
+            }
+        case tuple() | list():
+            return [_masked(one) for one in value]
+        case str():
+            return _PASSWORD.sub(rf"\1{MASK}@", value)
+    return value if value is None or isinstance(value, int | float) else MASK

@@ -1,0 +1,48 @@
+"""Errors as HTTP responses."""
+
+import re
+
+from msgspec import Struct, json
+from starlette.responses import Response
+
+from tiflow.errors import InvalidArgument, TiflowError
+
+MESSAGE_CHARS_MAX = 2_000
+_FIELD = re.compile(r"(?:(?:body|job): )?([\w.\[\]-]+)(?: = .*?)?: (.+)")
+
+
+class Detail(Struct, frozen=True):
+    field: str
+    reason: str
+
+
+class Error(Struct, frozen=True):
+    """The body of every response with a status of 400 or more."""
+
+    code: str
+    message: str
+    details: tuple[Detail, ...]
+
+
+class TooLarge(InvalidArgument):
+    http_status = 413
+
+
+class NotJson(InvalidArgument):
+    http_status = 415
+
+
+class Unimplemented(TiflowError):
+    code, http_status = "UNIMPLEMENTED", 501
+
+
+class WrongMethod(Unimplemented):
+    http_status = 405
+
+
+def error_response(error: TiflowError) -> Response:
+    message = str(error)[:MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+    named = _FIELD.fullmatch(message) if isinstance(error, InvalidArgument) else None
+    body = Error(error.code, message, (Detail(named[1], named[2]),) if named else ())
+    headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}
+    return Response(json.encode(body), error.http_status, headers, "application/json")

@@ -1,0 +1,89 @@
+"""Checks every request before it reaches a route.
+
+A browser sends requests for any page that its user opens, also to addresses that only this user can reach. The checks
+follow the OWASP "Cross-Site Request Forgery Prevention Cheat Sheet"; that of the host prevents DNS rebinding.
+"""
+
+import re
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated
+from tiflow.rpc.tls import Tls
+from tiflow.web.errors import NotJson, error_response
+
+#: for probes and Prometheus, which use any name and have no certificate
+OPEN_PATHS = ("/healthz", "/readyz", "/metrics")
+COMMON_NAME = "common_name"  #: key in the state of a connection that has a verified client certificate
+#: `sandbox` gives a page of a job master an origin of its own, so that it cannot call the API as its reader
+_ADDED_HEADERS = (
+    (b"x-content-type-options", b"nosniff"),
+    (b"content-security-policy", b"sandbox; frame-ancestors 'none'"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+)
+_HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")
+
+
+class Guard:
+    """ASGI middleware. `hosts` are the names of this server; with `tls`, callers need a certificate."""
+
+    def __init__(self, app: ASGIApp, hosts: Iterable[str], tls: Tls | None) -> None:
+        self._app = app
+        self._hosts = {"localhost", *(host.lower().removesuffix(".") for host in hosts)}
+        self._tls = tls
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message["headers"], *_ADDED_HEADERS]
+            await send(message)
+
+        app, headers = self._app, Headers(scope=scope)
+        try:
+            if scope["path"] not in OPEN_PATHS:
+                self._check_host(headers.get("host", ""))
+                self._check_certificate(scope.get("state", {}).get(COMMON_NAME))
+            if scope["method"] not in ("GET", "HEAD"):
+                _check_change(headers)
+        except TiflowError as error:
+            app = error_response(error)
+        await app(scope, receive, send_with_headers)
+
+    def _check_host(self, header: str) -> None:
+        found = _HOST.fullmatch(header.lower())
+        host = (found[1] or found[2]).removesuffix(".") if found else ""
+        try:
+            if host not in self._hosts:
+                ip_address(host)
+        except ValueError:
+            raise PermissionDenied(
+                f"Host = {header[:100]!r}: is not a name of this master; use its IP address, or add the name to "
+                "[http] allowed-hosts"
+            ) from None
+
+    def _check_certificate(self, name: str | None) -> None:
+        if self._tls is not None and name is None:
+            raise Unauthenticated("this cluster needs a client certificate; with curl, add --cert FILE --key FILE")
+        if self._tls is not None and self._tls.allowed_cn and name not in self._tls.allowed_cn:
+            raise PermissionDenied(f"the common name {name!r} is not in cert-allowed-cn; use another certificate")
+
+
+def _check_change(headers: Headers) -> None:
+    host = headers.get("host", "").lower()
+    for name, allowed in (
+        ("Sec-Fetch-Site", ("none", "same-origin")),
+        ("Origin", (f"http://{host}", f"https://{host}")),
+    ):
+        for value in headers.getlist(name):
+            if value.lower() not in allowed:
+                raise PermissionDenied(
+                    f"{name} = {value[:100]!r}: pages of other sites may not change anything; a proxy must pass on "
+                    "the Host header"
+                )
+    kind = headers.get("content-type", "")
+    has_body = "transfer-encoding" in headers or headers.get("content-length", "").strip("0")
+    if has_body and kind.partition(";")[0].strip().lower() != "application/json":
+        raise NotJson(f"Content-Type = {kind[:100]!r}: must be application/json; with curl, use --json instead of -d")

@@ -1,0 +1,69 @@
+"""Describes the table of routes as OpenAPI 3.1."""
+
+import re
+from functools import cache
+from http import HTTPStatus
+from typing import Any
+
+from msgspec import json
+
+from tiflow import __version__
+from tiflow.web.errors import Error
+from tiflow.web.route import Route
+from tiflow.web.routes import PREFIX, ROUTES
+
+_KEY = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "description": "Any unique text. A repeated request with the same key has no further effect.",
+    "schema": {"type": "string"},
+}
+
+
+@cache
+def document() -> dict[str, Any]:
+    kinds = [Error, *(kind for route in ROUTES for kind in (route.answer, route.query, *bodies(route)) if kind)]
+    references, schemas = json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    schema_of = dict(zip(kinds, references, strict=True))
+    queries = {kind: schemas.pop(kind.__name__)["properties"] for kind in {route.query for route in ROUTES}}
+    paths: dict[str, dict[str, Any]] = {}
+    for route in ROUTES:
+        operation = _operation(route, queries[route.query], schema_of)
+        paths.setdefault(PREFIX + route.path, {})[route.method.lower()] = operation
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "tiflow", "version": __version__},
+        "paths": paths,
+        "components": {"schemas": schemas},
+    }
+
+
+def bodies(route: Route) -> tuple[Any, ...]:
+    return route.body if isinstance(route.body, tuple) else (route.body,) if route.body else ()
+
+
+def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
+    names = re.findall(r"{(\w+)}", route.path)
+    parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names]
+    parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
+    errors = [400, 401, 403, 500, 503, *route.errors, *[404] * len(names), *[413, 415, 504] * (route.method != "GET")]
+    answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
+    operation: dict[str, Any] = {
+        "operationId": "_".join(re.findall(r"\w+", f"{route.method.lower()} {route.path.replace('{', 'by ')}")),
+        "summary": route.summary,
+        "tags": [route.path.partition("/")[0]],
+        "x-role": route.role,
+        "parameters": [*parameters, *[_KEY] * route.takes_key],
+        "responses": {
+            str(status): {"description": HTTPStatus(status).phrase, **_content(schema_of[kind])}
+            for status, kind in answers.items()
+        },
+    }
+    if schemas := [schema_of[kind] for kind in bodies(route)]:
+        schema = {"anyOf": schemas} if len(schemas) > 1 else schemas[0]
+        operation["requestBody"] = {"required": route.converts_body, **_content(schema)}
+    return operation
+
+
+def _content(schema: dict[str, Any]) -> dict[str, Any]:
+    return {"content": {"application/json": {"schema": schema}}}

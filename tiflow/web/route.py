@@ -1,0 +1,202 @@
+"""A row of the table of routes, and what all routes do: read their parameters, and encode their answer."""
+
+import asyncio
+import hashlib
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from functools import cache
+from typing import Annotated, Any, Literal, Protocol, TypeVar, get_origin
+from uuid import uuid4
+
+import msgspec
+import structlog
+from msgspec import Meta, Struct, json
+from msgspec.structs import fields, replace
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+
+from tiflow.errors import Internal, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.callers import printable
+from tiflow.toml import suggest
+from tiflow.web.errors import TooLarge, error_response
+from tiflow.web.guard import COMMON_NAME
+
+T = TypeVar("T")
+
+BODY_BYTES_MAX = 1 << 20
+BODY_VALUES_MAX = 50_000  #: commas and brackets in a body; decoding holds the GIL
+PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
+ANSWER_S_MAX = 45.0
+
+log = structlog.get_logger()
+
+
+class Master(Protocol):
+    """What routes can use. `by` is the name of the caller. Requests take the same way as those from gRPC."""
+
+    async def ask(self, request: api.Request[T], by: str) -> T: ...
+
+    def stream(self, request: api.Request[T], by: str) -> AsyncGenerator[T, None]: ...
+
+    async def compute(self, work: Callable[[], T], by: str) -> T:
+        """Run expensive work in a thread."""
+
+
+class Parameters(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The base class of queries and bodies."""
+
+
+class Empty(Struct, frozen=True):
+    pass
+
+
+class Page(Parameters, frozen=True):
+    page_size: Annotated[int, Meta(ge=0, description="0 means 100, and more than 1,000 means 1,000")] = PAGE_SIZE
+    page_token: Annotated[str, Meta(description="`next_page_token` of the previous page")] = ""
+
+    @property
+    def size(self) -> int:
+        return min(self.page_size or PAGE_SIZE, PAGE_SIZE_MAX)
+
+
+class Call(Struct, frozen=True):
+    """A request to a route."""
+
+    master: Master
+    by: str
+    url_path: str
+    path: dict[str, str]
+    query: Any
+    body: Any
+    key: str  #: the header Idempotency-Key
+
+    async def ask(self, request: api.Request[T]) -> T:
+        try:
+            return await self.master.ask(request, self.by)
+        except OverflowError:  # JSON has larger numbers than msgpack
+            raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
+
+    def token(self) -> str:
+        """Return a token that is the same for requests with the same key and path."""
+        return _digest([self.url_path, self.key]) if self.key else uuid4().hex
+
+    def page_token(self, position: object) -> str:
+        return urlsafe_b64encode(json.encode([self._filters(), position])).decode().rstrip("=")
+
+    def position(self, kind: Any, first: T) -> T:
+        """Return what was given to `page_token`, which has the type `kind`; `first` on the first page."""
+        if not self.query.page_token:
+            return first
+        with suppress(ValueError, RecursionError):
+            filters, position = json.decode(urlsafe_b64decode(self.query.page_token + "=="), type=tuple[str, kind])
+            if filters == self._filters():
+                return position  # type: ignore[no-any-return]
+        raise InvalidArgument("page_token: is not one of this list with these filters; begin without it")
+
+    def _filters(self) -> str:
+        return _digest([self.url_path, replace(self.query, page_size=0, page_token="")])[:8]
+
+
+class Route(Struct, frozen=True):
+    """The router, the OpenAPI document and the reference in the docs are made from these."""
+
+    method: str
+    path: str  #: below /api/v1/
+    role: Literal["viewer", "submitter", "operator", "admin"]  #: so far, every caller who is let in is an admin
+    summary: str
+    handler: Callable[[Call], Awaitable[Any]]
+    answer: Any
+    query: type[Struct] = Parameters
+    body: Any = None  #: a struct, or a tuple of those that are possible
+    errors: tuple[int, ...] = ()  #: beyond those of all routes
+    takes_key: bool = False  #: whether it reads the header Idempotency-Key
+    converts_body: bool = False  #: whether the handler gets the body as a dict, to give better errors
+
+    async def serve(self, master: Master, request: Request) -> Response:
+        try:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                answer = await self.handler(await self._call(master, request))
+            return Response(json.encode(answer), media_type="application/json")
+        except TiflowError as error:
+            return error_response(error)
+        except TimeoutError:
+            kind = Unavailable if self.method == "GET" else OutcomeUnknown
+            return error_response(kind(f"no answer within {ANSWER_S_MAX:.0f} s; repeat the request"))
+        except Exception as bug:
+            log.exception("request_failed", throttle=(self.path, type(bug)), method=self.method, route=self.path)
+            return error_response(Internal(f"{type(bug).__name__}: {bug}; see the master's log"))
+
+    async def _call(self, master: Master, request: Request) -> Call:
+        query, body = _query(request, self.query), _json_object(await read_body(request, BODY_BYTES_MAX))
+        by = request.scope.get("state", {}).get(COMMON_NAME) or (request.client.host if request.client else "")
+        return Call(
+            master,
+            printable(by),
+            request.scope["path"],
+            request.path_params,
+            query,
+            body if self.converts_body else convert(body, self.body or Parameters),
+            request.headers.get("idempotency-key", ""),
+        )
+
+
+async def read_body(request: Request, bytes_max: int) -> bytes:
+    """Raises InvalidArgument."""
+    body = bytearray()
+    try:
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > bytes_max:
+                raise TooLarge(f"body: must have at most {bytes_max} bytes")
+    except ClientDisconnect:
+        raise InvalidArgument("body: the connection was closed before its end") from None
+    return bytes(body)
+
+
+def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
+    """Return a struct of this kind. Raises InvalidArgument, which names the field."""
+    known = kind.__struct_encode_fields__
+    for name in given:
+        if name not in known:
+            raise InvalidArgument(
+                f"{name[:100]}: is not known; {suggest(name[:100], known) if known else 'remove it'}"
+            )
+    try:
+        return msgspec.convert(given, kind, strict=strict)
+    except msgspec.ValidationError as error:
+        text, _, at = str(error).partition(" - at `$")
+        name = at.strip(".`") or "body"
+        value = f" = {given[name]!r:.100}" if name in given else ""
+        raise InvalidArgument(f"{name}{value}: {text[:1].lower()}{text[1:]}") from None
+
+
+def _json_object(data: bytes) -> dict[str, Any]:
+    if sum(map(data.count, b",[{")) > BODY_VALUES_MAX:
+        raise TooLarge(f"body: must have at most {BODY_VALUES_MAX} values; use `tiflow job submit` for larger jobs")
+    try:
+        return json.decode(data, type=dict[str, Any]) if data else {}
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"body: must be a JSON object ({error})") from None
+
+
+def _query(request: Request, kind: type[Struct]) -> Any:
+    given: dict[str, Any] = {}
+    for name, value in request.query_params.multi_items():
+        if name in _lists(kind):
+            given.setdefault(name, []).append(value)
+        elif name in given:
+            raise InvalidArgument(f"{name[:100]}: must be given only once")
+        else:
+            given[name] = value
+    return convert(given, kind, strict=False)
+
+
+@cache
+def _lists(kind: type[Struct]) -> set[str]:
+    return {field.name for field in fields(kind) if field.default == () or get_origin(field.type) is tuple}
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.encode(value)).hexdigest()[:32]

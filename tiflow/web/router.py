@@ -1,0 +1,47 @@
+"""Makes the routes of Starlette from the table of the REST API."""
+
+from functools import partial
+
+from msgspec import json
+from starlette import routing
+from starlette.requests import Request
+from starlette.responses import Response
+
+from tiflow.errors import NotFound
+from tiflow.web import openapi
+from tiflow.web.errors import WrongMethod, error_response
+from tiflow.web.members import METHODS, MemberRoutes
+from tiflow.web.route import Master, Route
+from tiflow.web.routes import PREFIX, ROUTES
+
+
+def api_routes(master: Master, members: MemberRoutes) -> list[routing.Route]:
+    async def serve(by_method: dict[str, Route], request: Request) -> Response:
+        route = by_method.get("GET" if request.method == "HEAD" else request.method)
+        return await route.serve(master, request) if route else _wrong_method(request, ", ".join(by_method))
+
+    async def document(_: Request) -> Response:
+        return Response(json.encode(await master.compute(openapi.document, "")), media_type="application/json")
+
+    paths: dict[str, dict[str, Route]] = {}
+    for route in ROUTES:
+        paths.setdefault(PREFIX + route.path, {})[route.method] = route
+    # with no methods named, a path takes all: a wrong one must not reach the routes of job masters
+    routes = [routing.Route(path, partial(serve, by_method), methods=()) for path, by_method in paths.items()]
+    routes.append(routing.Route(PREFIX + "jobs/{id}/{path:path}", members.__call__, methods=METHODS))
+    return [*routes, routing.Route("/openapi.json", document)]
+
+
+async def no_route(request: Request, error: Exception) -> Response:
+    """Handle the errors 404 and 405 of Starlette."""
+    if allowed := (getattr(error, "headers", None) or {}).get("Allow"):
+        return _wrong_method(request, allowed)
+    return error_response(NotFound(f"path {request.scope['path'][:200]} not found; /openapi.json lists the routes"))
+
+
+def _wrong_method(request: Request, allowed: str) -> Response:
+    response = error_response(
+        WrongMethod(f"method {request.method[:20]} is not allowed for this path; use {allowed}")
+    )
+    response.headers["allow"] = allowed
+    return response

@@ -1,0 +1,94 @@
+"""The table of the REST API. A method of `rpc.api` needs one row here."""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import NODEFAULT, defstruct
+from msgspec.structs import asdict, fields
+
+from tiflow.clock import SystemClock
+from tiflow.rpc import api
+from tiflow.spec.job_file import JobFile
+from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
+from tiflow.web import cluster, engine, jobs
+from tiflow.web.route import Call, Empty, Page, Parameters, Route
+
+PREFIX = "/api/v1/"
+#: by the reply of a method: the type of the answer, and the function that makes it
+_VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
+    JobInfo: (engine.Job, jobs.submitted),
+    ExecutorInfo: (engine.Executor, engine.executor_view),
+    MasterInfo: (engine.Master, engine.master_view),
+    type(None): (Empty, lambda _: Empty()),
+}
+
+
+def direct(
+    method: str, path: str, role: Any, summary: str, kind: Any, errors: tuple[int, ...] = (), key: str = ""
+) -> Route:
+    """Return the route of a method. Its fields come from the path, and from the query (GET) or the body. With `key`,
+    the answer is an object that has the reply under this key."""
+    own = {field.name for field in fields(kind)} & {"token", "token_at_ms"}
+    given = [
+        (one.name, one.type) if one.default is NODEFAULT else (one.name, one.type, one.default)
+        for one in fields(kind)
+        if one.name not in (*own, "waiter") and f"{{{one.name}}}" not in path
+    ]
+    parameters = defstruct(kind.__name__, given, bases=(Parameters,), frozen=True) if given else None
+    answer, view = _VIEWS.get(api.reply_type(kind), (api.reply_type(kind), lambda reply: reply))
+    if key:
+        answer = view = defstruct(key.title(), [(key, answer)])
+
+    async def handler(call: Call) -> Any:
+        tokens = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
+        request = kind(**call.path, **asdict(call.query), **asdict(call.body), **{name: tokens[name] for name in own})
+        return view(await call.ask(request))
+
+    query, body = (parameters, None) if method == "GET" else (None, parameters)
+    return Route(method, path, role, summary, handler, answer, query or Parameters, body, errors, bool(own))
+
+
+# fmt: off
+ROUTES = (
+    Route("GET", "jobs", "viewer", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobFilter),
+    Route("POST", "jobs", "submitter", "Submit a job", jobs.submit_job, engine.Job, body=(JobFile, engine.EngineJob),
+          errors=(404, 409, 429), takes_key=True, converts_body=True),
+    Route("GET", "jobs/{id}", "viewer", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery),
+    direct("DELETE", "jobs/{id}", "submitter", "Delete a job that has ended", api.DeleteJob, (409, 429)),
+    direct("POST", "jobs/{id}/cancel", "submitter", "Cancel a job", api.CancelJob),
+    direct("POST", "jobs/{id}/pause", "submitter", "Stop placing the tasks of a job", api.PauseJob),
+    direct("POST", "jobs/{id}/resume", "submitter", "Resume a paused job", api.ResumeJob),
+    direct("POST", "jobs/{id}/retry", "submitter", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
+    Route("GET", "jobs/{id}/tasks", "viewer", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
+    Route("GET", "jobs/{id}/events", "viewer", "List the history of a job", jobs.list_events, jobs.Events, Page),
+    direct("GET", "jobs/{id}/explain", "viewer", "Explain why tasks wait", api.ExplainJob, key="groups"),
+
+    direct("GET", "schedules", "viewer", "List schedules", api.ListSchedules, key="schedules"),
+    Route("POST", "schedules", "submitter", "Create a schedule", jobs.create_schedule, ScheduleInfo,
+          body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
+    direct("GET", "schedules/{name}", "viewer", "Get a schedule and its next times", api.GetSchedule),
+    direct("DELETE", "schedules/{name}", "submitter", "Delete a schedule, but not its runs", api.DeleteSchedule),
+    direct("POST", "schedules/{name}/pause", "submitter", "Pause a schedule", api.PauseSchedule),
+    direct("POST", "schedules/{name}/resume", "submitter", "Resume a schedule", api.ResumeSchedule),
+    direct("POST", "schedules/{name}/trigger", "submitter", "Start a run now", api.TriggerSchedule, (409, 429)),
+
+    direct("GET", "projects", "viewer", "List projects", api.ListProjects, key="projects"),
+    Route("GET", "projects/{name}", "viewer", "Get the quotas of a project", cluster.get_project, ProjectInfo),
+    direct("PUT", "projects/{name}", "operator", "Create or change a project", api.SetProject, (429,)),
+    direct("DELETE", "projects/{name}", "operator", "Delete a project", api.DeleteProject, (409,)),
+
+    Route("GET", "executors", "viewer", "List executors", cluster.list_executors, cluster.Executors,
+          cluster.ExecutorFilter),
+    Route("POST", "executors/register", "admin", "Not supported", cluster.register_executor, None, errors=(501,),
+          converts_body=True),
+    Route("GET", "executors/{name}", "viewer", "Get an executor", cluster.get_executor, engine.Executor),
+    direct("POST", "executors/{name}/drain", "operator", "Place no more tasks there", api.DrainExecutor, (429,)),
+    direct("POST", "executors/{name}/undrain", "operator", "End a drain", api.UndrainExecutor),
+
+    Route("GET", "masters", "viewer", "List masters; needs no leader", cluster.list_masters, cluster.Masters),
+    Route("GET", "leader", "viewer", "Get the leader", cluster.get_leader, cluster.Leader),
+    direct("POST", "leader/resign", "operator", "Make another master the leader", api.RaftTransfer, (409,)),
+    direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
+    direct("GET", "cluster", "viewer", "Get an overview of the cluster", api.ClusterStatus),
+)
+# fmt: on
