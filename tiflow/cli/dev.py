@@ -370,6 +370,7 @@ def _welcome(cluster: Cluster) -> None:
         f"""
 The cluster is ready.
 Data and logs:  {cluster.directory}
+REST API:       http://{http}/api/v1/jobs
 Health:         http://{http}/readyz
 Metrics:        http://{http}/metrics
 

@@ -29,7 +29,7 @@ from tiflow.startup import importing
 )
 @click.option("--name", help="Unique name. Default: the advertise address.")
 @click.option("--data-dir", metavar="DIR", help="Directory for the log and snapshots. Default: ./data/master.")
-@click.option("--http-addr", metavar="HOST:PORT", help="Address for HTTP: health, metrics. Default: 127.0.0.1:10250.")
+@click.option("--http-addr", metavar="HOST:PORT", help="Address for REST and metrics. Default: 127.0.0.1:10250.")
 @click.option(
     "--metadata-url",
     metavar="URL",

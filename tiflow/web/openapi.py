@@ -22,7 +22,8 @@ _KEY = {
 
 @cache
 def document() -> dict[str, Any]:
-    kinds = [Error, *(kind for route in ROUTES for kind in (route.answer, route.query, *bodies(route)) if kind)]
+    kinds = [Error, *(kind for route in ROUTES for kind in (route.answer, route.query, *bodies(route)))]
+    kinds = [kind for kind in kinds if isinstance(kind, type)]
     references, schemas = json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schema_of = dict(zip(kinds, references, strict=True))
     queries = {kind: schemas.pop(kind.__name__)["properties"] for kind in {route.query for route in ROUTES}}
@@ -55,7 +56,7 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
         "x-role": route.role,
         "parameters": [*parameters, *[_KEY] * route.takes_key],
         "responses": {
-            str(status): {"description": HTTPStatus(status).phrase, **_content(schema_of[kind])}
+            str(status): {"description": HTTPStatus(status).phrase, **_answer(kind, schema_of)}
             for status, kind in answers.items()
         },
     }
@@ -63,6 +64,10 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
         schema = {"anyOf": schemas} if len(schemas) > 1 else schemas[0]
         operation["requestBody"] = {"required": route.converts_body, **_content(schema)}
     return operation
+
+
+def _answer(kind: Any, schema_of: dict[Any, Any]) -> dict[str, Any]:
+    return {"content": {name: {} for name in kind}} if isinstance(kind, tuple) else _content(schema_of[kind])
 
 
 def _content(schema: dict[str, Any]) -> dict[str, Any]:

@@ -3,8 +3,8 @@
 import asyncio
 import hashlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
 from functools import cache
 from typing import Annotated, Any, Literal, Protocol, TypeVar, get_origin
 from uuid import uuid4
@@ -15,6 +15,7 @@ from msgspec import Meta, Struct, json
 from msgspec.structs import fields, replace
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from tiflow.errors import Internal, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
@@ -22,6 +23,7 @@ from tiflow.rpc.callers import printable
 from tiflow.toml import suggest
 from tiflow.web.errors import TooLarge, error_response
 from tiflow.web.guard import COMMON_NAME
+from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
 T = TypeVar("T")
 
@@ -52,6 +54,16 @@ class Empty(Struct, frozen=True):
     pass
 
 
+class Stream(Struct, frozen=True):
+    """An answer in parts. An error before the first part is a normal error; a later one breaks the connection.
+    Parts must be less than `server.REQUEST_S` apart, and may be empty."""
+
+    parts: AsyncGenerator[bytes, None]
+    media_type: str
+    headers: dict[str, str] = {}
+    status: int = 200
+
+
 class Page(Parameters, frozen=True):
     page_size: Annotated[int, Meta(ge=0, description="0 means 100, and more than 1,000 means 1,000")] = PAGE_SIZE
     page_token: Annotated[str, Meta(description="`next_page_token` of the previous page")] = ""
@@ -70,7 +82,11 @@ class Call(Struct, frozen=True):
     path: dict[str, str]
     query: Any
     body: Any
-    key: str  #: the header Idempotency-Key
+    headers: Mapping[str, str]
+
+    @property
+    def key(self) -> str:
+        return self.headers.get("idempotency-key", "")
 
     async def ask(self, request: api.Request[T]) -> T:
         try:
@@ -107,7 +123,7 @@ class Route(Struct, frozen=True):
     role: Literal["viewer", "submitter", "operator", "admin"]  #: so far, every caller who is let in is an admin
     summary: str
     handler: Callable[[Call], Awaitable[Any]]
-    answer: Any
+    answer: Any  #: a struct, or the media types of a `Stream` as a tuple
     query: type[Struct] = Parameters
     body: Any = None  #: a struct, or a tuple of those that are possible
     errors: tuple[int, ...] = ()  #: beyond those of all routes
@@ -118,6 +134,8 @@ class Route(Struct, frozen=True):
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 answer = await self.handler(await self._call(master, request))
+                if isinstance(answer, Stream):
+                    return _StreamResponse(answer, await anext(answer.parts, b""))
             return Response(json.encode(answer), media_type="application/json")
         except TiflowError as error:
             return error_response(error)
@@ -138,8 +156,37 @@ class Route(Struct, frozen=True):
             request.path_params,
             query,
             body if self.converts_body else convert(body, self.body or Parameters),
-            request.headers.get("idempotency-key", ""),
+            request.headers,
         )
+
+
+class _StreamResponse(Response):
+    def __init__(self, stream: Stream, first: bytes) -> None:
+        self._parts, self._first = stream.parts, first
+        self.status_code, self.media_type = stream.status, stream.media_type
+        self.init_headers(stream.headers)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with aclosing(self._parts), asyncio.TaskGroup() as group:
+            sending = group.create_task(self._send(scope, send))
+            while (await receive())["type"] != "http.disconnect":  # also after the end of the response
+                pass
+            sending.cancel()
+
+    async def _send(self, scope: Scope, send: Send) -> None:
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        part = None if scope["method"] == "HEAD" else self._first
+        try:
+            while part is not None:
+                scope["state"][ABORT_AFTER](REQUEST_S)
+                await send({"type": "http.response.body", "body": part, "more_body": True})
+                await asyncio.sleep(0)
+                part = await anext(self._parts, None)
+        except TiflowError as error:  # without the last chunk, the client sees that the answer is incomplete
+            log.info("stream_broken", throttle="stream", reason=str(error))
+            scope["state"][ABORT_AFTER](0)
+        else:
+            await send({"type": "http.response.body"})
 
 
 async def read_body(request: Request, bytes_max: int) -> bytes:

@@ -17,6 +17,7 @@ from tiflow.rpc.tls import Tls
 from tiflow.web.guard import COMMON_NAME
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
+ABORT_AFTER: Final = "abort_after"  #: key in the state of a connection: the function that moves its deadline
 HEADERS_BYTES_MAX: Final = 8 << 10
 SLICE_BYTES: Final = 2 << 10  #: input per iteration of the event loop; in chunks of one byte it takes 4 ms to parse
 UNPARSED_BYTES_MAX: Final = 2 << 20
@@ -91,7 +92,7 @@ class _Connection(H11Protocol):
     """A connection that always has a deadline, and whose input waits for `parse`."""
 
     def __init__(self, server: WebServer, accepted: socket.socket) -> None:
-        super().__init__(server.config, server.server_state, {})
+        super().__init__(server.config, server.server_state, {ABORT_AFTER: self._abort_after})
         self._socket = accepted
         self._unparsed = bytearray()
         self._changed = asyncio.Event()
@@ -130,6 +131,7 @@ class _Connection(H11Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._open = False
+        self.app_state.clear()  # a reference cycle
         self._changed.set()
         super().connection_lost(exc)
 

@@ -62,6 +62,11 @@ http-addr = "0.0.0.0:10250"
 data-dir = "/data"
 {{ with .Values.serverMaster.config }}{{ . }}
 {{ end }}
+{{- if not (contains "allowed-hosts" (.Values.serverMaster.config | default "")) }}
+{{- $api := printf "%s-api" (include "tiflow.masters" .) }}
+[http]
+allowed-hosts = ["{{ $api }}", "{{ $api }}.{{ .Release.Namespace }}", "{{ $api }}.{{ .Release.Namespace }}.svc"]
+{{ end }}
 {{- include "tiflow.security" . }}
 {{- end }}
 
