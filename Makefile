@@ -120,6 +120,10 @@ bench-failover: engine  ## Measure how long a killed leader or executor delays t
 bench-scale: engine  ## Measure masters with up to a million jobs and 1,000 executors; BENCH_ARGS=100000x10 is one row
 	$(PY) -m tests.bench.scale $(BENCH_ARGS)
 
+.PHONY: bench-web
+bench-web: engine  ## Measure the REST API, metrics and streams against their goals (BENCH_ARGS)
+	$(PY) -m tests.bench.web $(BENCH_ARGS)
+
 .PHONY: bench-peers
 bench-peers: engine  ## Compare with Gearman, Ray, Dask, Celery and Dramatiq; installs them in .tools (BENCH_ARGS)
 	$(PY) -m tests.bench.peers $(BENCH_ARGS)

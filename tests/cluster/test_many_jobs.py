@@ -86,6 +86,7 @@ def read(ask: Ask) -> None:
 
 
 def change_jobs(ask: Ask) -> None:
+    ask(api.CheckJob(JobSpec("new", (NOWHERE,))))
     ask(api.SubmitJob(JobSpec("new", (NOWHERE,)), *token()))
     for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
         ask(kind("new"))

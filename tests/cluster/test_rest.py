@@ -3,6 +3,7 @@
 import json
 import re
 import ssl
+import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from http.client import HTTPConnection, HTTPSConnection
@@ -98,11 +99,34 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
     assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
 
 
-def test_a_repeated_trigger_starts_one_run(http: Http):
+def test_a_repeated_trigger_starts_one_run_which_a_changed_schedule_keeps(http: Http):
     http("POST", "schedules", {"name": "s", "cron": "0 0 29 2 *", "job": WAITS})
     first = http("POST", "schedules/s/trigger", idempotency_key="k")
     eventually(lambda: http("GET", "masters")["masters"][0]["clock_at_ms"] > first["submitted_at_ms"] + 1_000)
     assert http("POST", "schedules/s/trigger", idempotency_key="k")["id"] == first["id"]
+
+    changed = http("PUT", "schedules/s", {"cron": "0 0 1 1 *", "job": WAITS})
+    assert [run["id"] for run in changed["runs"]] == http.all("jobs?schedule=s", "jobs", "id") == [first["id"]]
+    assert time.gmtime(changed["next_at_ms"] / 1_000).tm_yday == 1
+
+
+def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
+    job, bulk = (
+        WAITS | {"labels": {"team": "x"}},
+        {"action": "cancel", "filter": {"label": ["team=x"]}, "reason": "why"},
+    )
+    assert "nowhere" in http("POST", "jobs?dry_run=true", job)["waiting"][0]
+    for id in ("other", "bulk"):
+        http("POST", "jobs", job | {"id": id})
+    assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
+    assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["bulk", "other"]
+    assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
+    assert http("GET", "jobs/bulk")["state"] == "Created"
+
+    assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}
+
+    assert "canceling/why" in http.all("jobs/bulk/events?", "events", "kind", "message")
+    assert list(http("POST", "jobs/bulk", {"action": "delete", "ids": ["bulk", "none"]})["errors"]) == ["none"]
 
 
 def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
@@ -167,7 +191,7 @@ def test_with_certificates_every_route_needs_one(new_cluster):
 
 
 def test_every_route_answers_while_masters_are_dead(new_cluster):
-    cluster = new_cluster(masters=3, executors=0)
+    cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
     leader = cluster.wait_leader()
     follower, asked = sorted(set(cluster.masters) - {leader})
     http = Http(cluster.http_addresses[asked])
@@ -175,6 +199,10 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     def statuses() -> dict[tuple[str, str], int]:
         return {one: http.send(*one, BODIES.get(one[1]) if one[0] == "POST" else None)[0] for one in EACH}
 
+    for id in ("active", "archived"):
+        http("POST", "jobs", WAITS | {"id": id})
+    http("POST", "jobs/archived/cancel")
+    eventually(lambda: http("GET", "cluster")["archived"])
     healthy = statuses()
     assert set(healthy.values()) == {200, 400, 404, 501}
     cluster.kill(follower)
@@ -183,5 +211,9 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     cluster.kill(leader)
     eventually(lambda: statuses() == healthy, within_s=20)
     cluster.kill(follower)
-    answered = {path for (_, path), status in statuses().items() if status not in (503, 504)}
-    assert answered == {"masters", "raft/snapshot", "executors/register", "schedules"}, "the last one has no body"
+    answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
+    assert answered == {"masters", "raft/snapshot"}
+    assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]
+    assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
+    for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):
+        http("GET", f"{path}?consistency=stale")

@@ -532,6 +532,8 @@ class Recorder:
         for commands in (parts, [DeleteArchived((), (ArchivedJob("rows", uid, "Failed", 1, 2),))]):
             if "rows" in state.jobs:
                 self.propose(PruneJobs(state.revision, ((uid, state.jobs["rows"].mod_revision),)), *commands)
+        self.propose(*(kind("job-19", reason="why") for kind in (PauseJob, ResumeJob, CancelJob)))
+        self.propose(replace(self.schedule("tick"), token="new", cron="* * * * *", replaces=True))
         self.propose(submit, replace(submit, token=f"{token}1"), replace(parts[0], uid=1))
 
     def prune(self) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec import json
 
 from tests.cluster.harness import Cluster
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.web import openapi
 
 TOOL = (sys.executable, "-m", "uv", "tool", "run", "--quiet")
@@ -25,6 +26,9 @@ def main(options: list[str]) -> int:
         (document := cluster.directory / "openapi.json").write_bytes(json.encode(openapi.document()))
         failed |= subprocess.call([*TOOL, VALIDATOR, document])
         leader = cluster.wait_leader()
+        client, spec = cluster.client(), JobSpec("example", (GroupSpec("main", Command(("true",)), 300),))
+        client.submit(spec)
+        client.schedules.create("example", spec, "0 0 29 2 *")
         for name in (leader, min(set(cluster.masters) - {leader})):
             url = f"http://{cluster.http_addresses[name]}/openapi.json"
             argv = [*TOOL, SCHEMATHESIS, "--config-file", Path(__file__).with_name("schemathesis.toml"), "run", url]

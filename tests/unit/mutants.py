@@ -104,7 +104,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("schedules.py", "        next_at_ms=first_unhandled(schedule, command.next_at_ms),\n", ""),
     ("schedules.py", "if isinstance(job, Job) and job.uid == state.revision:", "if isinstance(job, Job):"),
     ("schedules.py", "len(ended) - schedule.keep", "len(ended) - 1 - schedule.keep"),
-    ("schedules.py", "if known.token == command.token:", "if True:"),
+    ("schedules.py", "and known.token == command.token:", "and True:"),
     ("schedules.py", "if schedule.paused is not command.paused:", "if True:"),
     ("state.py", "and not schedule.paused else None", "else None"),
     ("state.py", "            del self.fires[bisect_left(self.fires, time)]", "            pass"),

@@ -249,9 +249,7 @@ class Archive(ABC):
         while True:
             await asyncio.sleep(PRUNE_PAUSE_S if pruned == PRUNE_MAX else PRUNE_INTERVAL_S / (10 if pruned else 1))
             pruned = 0
-            now_s = asyncio.get_running_loop().time()
-            self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}
-            self._cached = {id: entry for id, entry in self._cached.items() if entry[1] > now_s}
+            self.forget_old()
             try:
                 async with self._lock:
                     with self.changes.passed():
@@ -259,6 +257,11 @@ class Archive(ABC):
                             pruned = await self._proposer.propose_internal(command)
             except TiflowError as error:
                 log.info("pruning_delayed", throttle="pruning", reason=str(error))
+
+    def forget_old(self) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._pinned = {uid: until_s for uid, until_s in self._pinned.items() if until_s > now_s}
+        self._cached = {id: entry for id, entry in self._cached.items() if entry[1] > now_s}
 
     def _due(self, persisted: int, without: Collection[int] = ()) -> PruneJobs | None:
         state, retention_ms = self._machine.state, self._retention_ms

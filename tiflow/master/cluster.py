@@ -114,6 +114,7 @@ class ClusterService:
             request.keep,
             next_fire_ms(request.cron, request.timezone, self._proposer.wall_ms()),
             request.paused,
+            replaces=request.replaces,
         )
         schedule = await self._proposer.propose(command)
         leader.wake()
@@ -185,7 +186,8 @@ class ClusterService:
     async def list_executors(self, request: api.ListExecutors, caller: Caller) -> list[ExecutorInfo]:
         """Return all executors, ordered by name."""
         state = await self._jobs.read()
-        sessions, now_ms = self._jobs.leader.sessions, self._proposer.now_ms()
+        leader = self._jobs.reading_leader
+        sessions, now_ms = (leader.sessions, self._proposer.now_ms()) if leader else ({}, state.now_ms)
         return [
             executor_info(state, executor, sessions.get(executor.uid), now_ms)
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
@@ -278,10 +280,11 @@ class ClusterService:
 
     async def cluster_status(self, request: api.ClusterStatus, caller: Caller) -> ClusterInfo:
         state = await self._jobs.read()
-        sessions = self._jobs.leader.sessions
+        leader = self._jobs.reading_leader
+        sessions = leader.sessions if leader else {}
         jobs, pruned, archived = state.job_counts(), state.pruned_total, sum(state.archived_jobs.counts.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
-        hold = self._jobs.leader.hold.info(state, sessions, asyncio.get_running_loop().time())
+        hold = leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None
         revision, masters = state.revision, await self._ask_masters()
         return ClusterInfo(
             cluster_id=self._raft.cluster_id,

@@ -17,7 +17,7 @@ from tiflow.sched.state import State
 from tiflow.spec.views import JobInfo, JobPage
 
 LIST_MAX = 1_000
-LISTED_GROUPS_MAX = 10_000  #: maximum number of groups in a page of jobs: about 1 MB
+LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
 QUERY_ROWS_MAX = 250
 _STATES = {"": ""} | {state.lower(): state.value for state in JobState}
 
@@ -43,7 +43,7 @@ async def _first(jobs: Iterable[JobInfo], limit: int) -> JobPage:
     async with aclosing(in_slices(jobs)) as sliced:
         async for job in sliced:
             page.append(job)
-            groups += len(job.groups)
+            groups += len(job.groups) + len(job.labels)
             if len(page) == limit or groups >= LISTED_GROUPS_MAX:
                 return JobPage(tuple(page), job.uid)
     return JobPage(tuple(page), 0)

@@ -52,6 +52,7 @@ from tiflow.values import parse_address, parse_duration_ms
 from tiflow.web.app import build
 from tiflow.web.guard import Guard
 from tiflow.web.members import MemberRoutes
+from tiflow.web.route import Position
 from tiflow.web.router import api_routes
 from tiflow.web.server import WebServer
 
@@ -109,6 +110,7 @@ class _Master:
         self.storage = StorageService(
             config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
         )
+        self.service.stale_archive = self.storage.stale_archive
         self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after_ms)
         self.raft.on_applied(self.upgrade_timer.update)
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
@@ -276,7 +278,7 @@ class _Master:
         framework = FrameworkService(self.service, self.proposer, self.channels)
         api = self.api = Api(
             self.config.name,
-            lambda: self.service.leader,
+            lambda: self.service.reading_leader,
             self.channels,
             self.service,
             framework,
@@ -317,7 +319,7 @@ class _Master:
             lambda: self.lag.worst_s,
             self._metadata_state,
             self.service.samples,
-            api_routes(self.api, members),
+            api_routes(self.api, members, self._position),
             lambda: self.comparison.difference is not None,
             lambda: {"master": self.clock.offsets_ms(), "executor": self.service.executor_clocks_ms()},
         )
@@ -331,6 +333,15 @@ class _Master:
         finally:
             server.stop()
             await asyncio.gather(serving, return_exceptions=True)
+
+    def _position(self) -> Position:
+        node = self.raft.status()
+        return Position(
+            self.machine.state.revision,
+            node.leader or "",
+            getattr(node, "leader_contact_ms", None),
+            self.raft.is_leader,
+        )
 
     def _metadata_state(self) -> dict[str, Any]:
         return self.storage.status() or {"state": "restoring" if self.service.restoring else "not leading"}

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
+from tiflow.master.state_reader import reads_stale
 from tiflow.rpc.api import METHODS, Request, check_request_size, decode_reply, decode_request, encode, encode_request
 from tiflow.rpc.callers import FORWARDED, USER
 from tiflow.rpc.channels import Channels, Metadata
@@ -104,6 +105,9 @@ class Api:
     async def stream(self, request: Request[T], by: str) -> AsyncGenerator[T, None]:
         async for part in self.answers(type(request), encode_request(request), Caller(by)):
             yield decode_reply(type(request), part)
+
+    def allow_stale(self, allowed: bool) -> None:
+        reads_stale.set(allowed)
 
     async def compute(self, work: Callable[[], T], by: str) -> T:
         current_caller.set(by)

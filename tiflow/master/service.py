@@ -38,6 +38,7 @@ from tiflow.sched.commands import (
     UpdateJob,
 )
 from tiflow.sched.dependencies import why_not
+from tiflow.sched.explain import explain, with_job
 from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ArchivedJob, Group, Job, Story, job_state
@@ -90,6 +91,16 @@ class Service(StateReader):
         finally:
             self._submitting -= 1
 
+    async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
+        command = SubmitJob(self.with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
+        command = await self._proposer.admit(command)
+        await self.check_id(command)
+        state = with_job(await self.read(), command)
+        job = state.jobs[command.spec.id]
+        reasons = explain(state, job.uid, command.token_at_ms, self.leader.placing.targets(), lambda uid, group: 0)
+        waiting = [reason.summary async for reason in in_slices(reasons)]
+        return replace(job_info(state, job), uid=0, revision=0, waiting=tuple(waiting))
+
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
         Raises AlreadyExists, Unavailable. While a database is down, the id counts as free."""
@@ -140,8 +151,9 @@ class Service(StateReader):
         if not (job.spec.framework and error):  # the error of the job master is sufficient
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
-        members = self.leader.members.status(state, job) if job.spec.framework else ()
-        waiting += [one.summary for one in await self._explain(job)]
+        leader = self.reading_leader
+        members = leader.members.status(state, job) if leader and job.spec.framework else ()
+        waiting += [one.summary for one in await self._explain(job)] if leader else []
         self._record_wait(request.waiter, job.uid)
         return replace(
             info,
@@ -188,13 +200,13 @@ class Service(StateReader):
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        return await self._order(CancelJob(request.id, by=caller.name))
+        return await self._order(CancelJob(request.id, by=caller.name, reason=request.reason))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        return await self._order(PauseJob(request.id, by=caller.name))
+        return await self._order(PauseJob(request.id, by=caller.name, reason=request.reason))
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        return await self._order(ResumeJob(request.id, by=caller.name))
+        return await self._order(ResumeJob(request.id, by=caller.name, reason=request.reason))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         return await self.run_again(

@@ -1,5 +1,8 @@
 """The base class of a master's services: access to the leader, its current state, and jobs wherever they are kept."""
 
+from collections.abc import Callable
+from contextvars import ContextVar
+
 from tiflow.errors import InvalidArgument, NotFound, NotLeader
 from tiflow.master.archive import Archive
 from tiflow.master.leader import Leader
@@ -9,6 +12,8 @@ from tiflow.sched.model import Job
 from tiflow.sched.state import State
 
 ID_CHARS_MAX = 128
+#: whether the current request is answered from this master's own copy, with or without a leader
+reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
 
 
 class StateReader:
@@ -20,7 +25,8 @@ class StateReader:
         self._raft = raft
         self._machine = machine
         self._leader: Leader | None = None
-        self.archive: Archive | None = None
+        self._archive: Archive | None = None
+        self.stale_archive: Callable[[], Archive | None] = lambda: None
         self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
         raft.on_applied(self._on_applied)
         machine.on_changed = self._on_changed
@@ -28,7 +34,7 @@ class StateReader:
     def set_leader(self, leader: Leader | None, archive: Archive | None = None) -> None:
         if self._leader is not None:
             self._leader.watchers.end_term()
-        self._leader, self.archive = leader, archive
+        self._leader, self._archive = leader, archive
         self._on_applied()
 
     def _on_changed(self, uid: int) -> None:
@@ -50,6 +56,15 @@ class StateReader:
         return self._leader
 
     @property
+    def reading_leader(self) -> Leader | None:
+        """Like `leader`, but None on a follower that answers a stale read."""
+        return self._leader if reads_stale.get() else self.leader
+
+    @property
+    def archive(self) -> Archive | None:
+        return self._archive or (self.stale_archive() if reads_stale.get() else None)
+
+    @property
     def state(self) -> State:
         """The state as this master has applied it. It may be stale; see `read`."""
         return self._machine.state
@@ -65,6 +80,8 @@ class StateReader:
 
     async def read(self, start: ReadStart | None = None) -> State:
         """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
+        if reads_stale.get():
+            return self._machine.state
         _ = self.leader
         await self._raft.barrier(start)
         _ = self.leader  # a move of the metadata ends a `Leader` within its term, and without one there is no archive
@@ -92,7 +109,7 @@ class StateReader:
     async def archived(self, job_id: str, uid: int = 0) -> State | None:
         """Return a state that contains only this archived job; None if there is none. Raises Unavailable if the
         metadata database does not answer."""
-        _ = self.leader
+        _ = self.reading_leader
         return await self.archive.job(job_id, uid) if self.archive is not None else None
 
 

@@ -47,6 +47,7 @@ def _info(job: Job, groups: tuple[Group, ...]) -> JobInfo:
             canceled=job.dropped_canceled,
         ),
         revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
+        labels=job.spec.labels,
         result_rows=job.result_rows,
     )
 

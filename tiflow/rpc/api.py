@@ -75,6 +75,13 @@ class SubmitJob(Request[JobInfo], frozen=True):
     waiter: Task | None = None
 
 
+class CheckJob(Request[JobInfo], frozen=True):
+    """Return the job as it would be after its submission, with the executors that could run it. Changes nothing."""
+
+    reads = True
+    spec: JobSpec
+
+
 class GetJob(Request[JobInfo], frozen=True):
     """Return the state of a job, with the reasons why tasks wait."""
 
@@ -93,6 +100,7 @@ class ListJobs(Request[JobPage], frozen=True):
 
 class CancelJob(Request[JobInfo], frozen=True):
     id: Text
+    reason: Text = ""  #: for the history of the job
 
 
 class DeleteJob(Request[None], frozen=True):
@@ -103,10 +111,12 @@ class PauseJob(Request[JobInfo], frozen=True):
     """Stop placing tasks of a job. Tasks that are already placed run to their end."""
 
     id: Text
+    reason: Text = ""  #: for the history of the job
 
 
 class ResumeJob(Request[JobInfo], frozen=True):
     id: Text
+    reason: Text = ""  #: for the history of the job
 
 
 class RetryJob(Request[JobInfo], frozen=True):
@@ -309,6 +319,7 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     keep: Count  #: number of ended runs to keep
     token: Text
     paused: bool = False
+    replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):

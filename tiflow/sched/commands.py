@@ -71,6 +71,7 @@ class CancelJob(Record, frozen=True, tag=2):
     job_id: str
     uid: int = 0  #: 0: any job with this id
     by: str = ""
+    reason: Annotated[str, Since(4)] = ""
 
 
 class DeleteJob(Record, frozen=True, tag=3):
@@ -177,6 +178,7 @@ class PauseJob(Record, frozen=True, tag=9):
     job_id: str
     uid: int = 0
     by: str = ""
+    reason: Annotated[str, Since(4)] = ""
 
 
 class ResumeJob(Record, frozen=True, tag=10):
@@ -185,6 +187,7 @@ class ResumeJob(Record, frozen=True, tag=10):
     job_id: str
     uid: int = 0
     by: str = ""
+    reason: Annotated[str, Since(4)] = ""
 
 
 class RetryTasks(Record, frozen=True, tag=30):
@@ -238,6 +241,7 @@ class PutSchedule(Record, frozen=True, tag=15):
     next_at_ms: Annotated[Millis, Between(1, 1 << 53)]
     paused: bool = False
     spec_bytes: int = 0
+    replaces: Annotated[bool, Since(4)] = False  #: whether an existing schedule is changed instead; it keeps its runs
 
 
 class DeleteSchedule(Record, frozen=True, tag=16):

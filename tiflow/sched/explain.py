@@ -10,7 +10,10 @@ from typing import TypeAlias
 
 from tiflow.sched.candidates import Candidates, Demand, Depth, hold_slots, no_backlog_for_members, workers_by_kind
 from tiflow.sched.candidates import rooms as usable_rooms
+from tiflow.sched.commands import SubmitJob
 from tiflow.sched.dependencies import why_not
+from tiflow.sched.draft import Draft
+from tiflow.sched.jobs import start_job
 from tiflow.sched.lost_tasks import LostTasks
 from tiflow.sched.model import APART_MS, Executor, Group, Job
 from tiflow.sched.room import UNLIMITED, Room, capacity_of, show_amount
@@ -51,6 +54,26 @@ def explain(
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         filters = _filters(state, group, demand, now_ms, targets, rooms)
         yield _explain(state, job, group, now_ms, alive, filters)
+
+
+def with_job(state: State, command: SubmitJob) -> State:
+    """Return a state with the executors and projects of this one, and only the new job. Raises Rejected."""
+    draft, scratch = Draft(state), State()
+    start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
+    scratch.commit(draft)
+    for table in (
+        "executors",
+        "names",
+        "drains",
+        "failures",
+        "tasks_running",
+        "tasks_blocked",
+        "loads",
+        "projects",
+        "usage",
+    ):
+        setattr(scratch, table, getattr(state, table))
+    return scratch
 
 
 def _explain(

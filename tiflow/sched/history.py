@@ -39,6 +39,7 @@ def _append(before: JobEvents | None, uid: int, events: list[JobEvent], most: in
 
 
 def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> Iterator[tuple[str, str]]:
+    reason = getattr(command, "reason", "")
     if type(command) is UpdateJob:
         yield "updated", ", ".join(command.changed)
     if old is None:
@@ -52,9 +53,9 @@ def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> It
     if job.failure and job.failure != old.failure:
         yield "failing", job.failure
     if job.cancel_requested and not old.cancel_requested:
-        yield "canceling", ""
+        yield "canceling", reason
     if job.paused != old.paused and not (job.closed or job.ended_at_ms):
-        yield ("paused" if job.paused else "resumed"), ""
+        yield ("paused" if job.paused else "resumed"), reason
     if job.ended_at_ms and not old.ended_at_ms:
         groups = draft.groups_of(job)
         sums = progress(groups)

@@ -28,11 +28,11 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     """Create a schedule. Return it, or the one that was created before with the same token."""
     state = draft.state
     known = state.schedules.get(command.name)
-    if known is not None:
-        if known.token == command.token:
-            return known
+    if known is not None and known.token == command.token:
+        return known
+    if known is not None and not command.replaces:
         raise AlreadyExists(f"schedule {command.name} already exists; use another name, or delete the schedule")
-    if len(state.schedules) >= state.limits.schedules_max:
+    if known is None and len(state.schedules) >= state.limits.schedules_max:
         raise ResourceExhausted(f"at most {state.limits.schedules_max} schedules can exist; delete some")
     check_specs(state, f"schedule {command.name}", command.spec_bytes)
     schedule = Schedule(
@@ -52,6 +52,19 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         spec_bytes=command.spec_bytes,
         handled_ms=((0, 0),),
     )
+    if known is not None:
+        # the last period ends with the next time of the old cron line, which may be much later than that of the new
+        handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
+        kept = {
+            name: getattr(known, name) for name in ("created_at_ms", "last_at_ms", "note", "runs", "archived_runs")
+        }
+        is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
+        times = (
+            {"next_at_ms": known.next_at_ms, "handled_ms": known.handled_ms}
+            if is_same
+            else {"handled_ms": handled_ms}
+        )
+        schedule = replace(schedule, **kept, **times)
     draft.schedules[command.name] = schedule
     return schedule
 

@@ -81,6 +81,7 @@ class JobInfo(Struct, frozen=True):
     revision: int = 0  #: revision of the last change
     result_rows: int = 0  #: number of recorded ends of tasks, as returned by `Client.history`
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
+    labels: dict[str, str] = {}  #: labels of the job
 
     @property
     def long_running(self) -> bool:

@@ -45,14 +45,16 @@ async def list_executors(call: Call) -> Executors:
     }
     keys = sorted(key for key in found if key > after)
     token = call.page_token(keys[query.size - 1]) if len(keys) > query.size else ""
-    return Executors([executor_view(found[key]) for key in keys[: query.size]], token, len(found))
+    return Executors(
+        [executor_view(found[key], call.without_leader) for key in keys[: query.size]], token, len(found)
+    )
 
 
 async def get_executor(call: Call) -> Executor:
     found = [one for one in await call.ask(api.ListExecutors()) if one.name == call.path["name"]]
     if not found:
         raise NotFound(f"executor {call.path['name'][:128]} not found; GET /api/v1/executors lists the executors")
-    return executor_view(max(found, key=lambda one: one.incarnation))
+    return executor_view(max(found, key=lambda one: one.incarnation), call.without_leader)
 
 
 async def register_executor(_: Call) -> None:

@@ -45,6 +45,8 @@ class Job(JobInfo, frozen=True):
 
     error: JobError | None = None  # type: ignore[assignment]
     spec: dict[str, Any] | None = None  # type: ignore[assignment]
+    waiting: tuple[str, ...] | None = ()  # type: ignore[assignment]
+    members: tuple[MemberInfo, ...] | None = ()  # type: ignore[assignment]
     config: bytes = b""  #: JSON
     detail: bytes = b""  #: JSON of the status of the job master
     selectors: tuple[EngineSelector, ...] = ()
@@ -53,6 +55,9 @@ class Job(JobInfo, frozen=True):
 class Executor(ExecutorInfo, frozen=True):
     """An executor. `id` is the same as `uid`."""
 
+    connected: bool | None = True  # type: ignore[assignment]
+    unhealthy: str | None = ""  # type: ignore[assignment]
+    stuck: str | None = ""  # type: ignore[assignment]
     id: str = ""
 
 
@@ -86,8 +91,9 @@ def job_view(info: JobInfo) -> Job:
     return Job(**asdict(info) | more)
 
 
-def executor_view(info: ExecutorInfo) -> Executor:
-    return Executor(**asdict(info), id=info.uid)
+def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
+    unknown: dict[str, Any] = dict.fromkeys(("connected", "unhealthy", "stuck") if without_leader else ())
+    return Executor(**asdict(info) | unknown, id=info.uid)
 
 
 def master_view(info: MasterInfo) -> Master:

@@ -1,12 +1,14 @@
 """The routes for jobs and schedules that do more than pass on a request."""
 
 import asyncio
+import re
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from random import SystemRandom
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
-from msgspec.structs import asdict, replace
+from msgspec import Meta, Struct, defstruct
+from msgspec.structs import asdict, fields, replace
 
 from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
@@ -16,31 +18,34 @@ from tiflow.sched.model import JobState
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
 from tiflow.spec.model import JobSpec
+from tiflow.spec.parse import parse_labels
 from tiflow.spec.validate import check_job
-from tiflow.spec.views import JobEvent, JobInfo, ScheduleInfo, TaskInfo
+from tiflow.spec.views import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.values import parse_duration_ms
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
 
 WAIT_MS_MAX = 30_000
+_RUN_TIME = re.compile(r"-\d{8}T[\d.]+Z$")  # see `cron.run_id`
 
 
-class JobFilter(Page, frozen=True):
+class JobFilter(Parameters, frozen=True):
     state: tuple[JobState, ...] = ()
     type: tuple[str, ...] = ()
     project: tuple[str, ...] = ()
+    label: Annotated[tuple[str, ...], Meta(description="`key=value`; all must match")] = ()
+    schedule: Annotated[str, Meta(description="only the runs of this schedule")] = ""
     q: Annotated[str, Meta(description="a part of the id")] = ""
     submitted_after_ms: api.Count = 0
     submitted_before_ms: api.Count = 0
 
-    def matches(self, job: JobInfo) -> bool:
-        return (
-            (not self.state or job.state in self.state)
-            and (not self.type or job.type in self.type)
-            and (not self.project or job.project in self.project)
-            and self.q in job.id
-            and self.submitted_after_ms < job.submitted_at_ms < (self.submitted_before_ms or float("inf"))
-        )
+
+_PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter)]
+JobList = defstruct("JobList", _PAGE_FIELDS, bases=(Page,), frozen=True)
+
+
+class DryRun(Parameters, frozen=True):
+    dry_run: Annotated[bool, Meta(description="change nothing, and answer what would happen")] = False
 
 
 class JobQuery(Parameters, frozen=True):
@@ -55,8 +60,7 @@ class TaskFilter(Page, frozen=True):
     executor: str = ""
 
 
-class NewSchedule(Parameters, frozen=True):
-    name: str
+class ScheduleSettings(Parameters, frozen=True):
     cron: str
     job: JobFile
     timezone: str = "UTC"
@@ -64,6 +68,22 @@ class NewSchedule(Parameters, frozen=True):
     missed: Literal["skip", "run-once"] = "skip"
     keep: api.Count = 10
     paused: bool = False
+
+
+class NewSchedule(ScheduleSettings, frozen=True, kw_only=True):
+    name: str
+
+
+class CheckpointInfo(Struct, frozen=True):
+    key: str
+    size_bytes: int
+    attempt: int
+    updated_at_ms: int
+
+
+class Checkpoints(Struct, frozen=True):
+    checkpoints: list[CheckpointInfo]
+    next_page_token: str
 
 
 class Jobs(Struct, frozen=True):
@@ -88,18 +108,36 @@ class Events(Struct, frozen=True):
 
 
 async def list_jobs(call: Call) -> Jobs:
-    query = replace(call.query, type=tuple(OUR_TYPES.get(name, name) for name in call.query.type))
-    only_states = replace(query, state=()) == JobFilter(page_size=query.page_size, page_token=query.page_token)
-    before_uid, limit = call.position(api.Count, 0), query.size if only_states else PAGE_SIZE_MAX
-    states = set(query.state) or {""}
+    wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
+    only_states, size = wanted == JobFilter(state=wanted.state), call.query.size
+    page = await find_jobs(call, wanted, call.position(api.Count, 0), size if only_states else PAGE_SIZE_MAX)
+    last = page.jobs[size - 1].uid if len(page.jobs) > size else page.next
+    total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if only_states else None
+    jobs = [job_view(job) for job in page.jobs[:size]]
+    return Jobs(jobs, call.page_token(last) if last else "", total, page.counts, page.warning)
+
+
+async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
+    """Return those of the next `limit` jobs that match."""
+    matches, states = _matcher(wanted), set(map(str, wanted.state)) or {""}
     pages = [await call.ask(api.ListJobs(max(1, limit // len(states)), state, before_uid)) for state in states]
     last = max(page.next for page in pages)  # all lists are complete down to this uid
-    found = {job.uid: job for page in pages for job in page.jobs if job.uid >= last and query.matches(job)}
-    uids = sorted(found, reverse=True)[: query.size]
-    last, counts = uids[-1] if len(uids) < len(found) else last, pages[-1].counts
-    total = sum(count for state, count in counts.items() if states & {"", state}) if only_states else None
-    jobs = [job_view(found[uid]) for uid in uids]
-    return Jobs(jobs, call.page_token(last) if last else "", total, counts, max(page.warning for page in pages))
+    found = {job.uid: job for page in pages for job in page.jobs if job.uid >= last and matches(job)}
+    jobs = tuple(found[uid] for uid in sorted(found, reverse=True))
+    return JobPage(jobs, last, max(page.warning for page in pages), pages[-1].counts)
+
+
+def _matcher(wanted: JobFilter) -> Callable[[JobInfo], bool]:
+    types, projects = {OUR_TYPES.get(name, name) for name in wanted.type}, set(wanted.project)
+    labels = parse_labels(wanted.label, "label").items()
+    return lambda job: (
+        wanted.q in job.id
+        and (not types or job.type in types)
+        and (not projects or job.project in projects)
+        and labels <= job.labels.items()
+        and (not wanted.schedule or _RUN_TIME.sub("", job.id) == wanted.schedule != job.id)
+        and wanted.submitted_after_ms < job.submitted_at_ms < (wanted.submitted_before_ms or float("inf"))
+    )
 
 
 async def submit_job(call: Call) -> Job:
@@ -108,6 +146,8 @@ async def submit_job(call: Call) -> Job:
         raise InvalidArgument(
             "items: only schedules can have items-glob or items-file here; send the items as a list"
         )
+    if call.query.dry_run:
+        return job_view(await call.ask(api.CheckJob(replace(spec, id=spec.id or new_id(SystemRandom(), now_ms)))))
     while not (spec.id or call.key):
         with suppress(AlreadyExists):  # see `new_id`
             return submitted(
@@ -124,10 +164,11 @@ def submitted(job: JobInfo) -> Job:
     return job_view(job)
 
 
-async def create_schedule(call: Call) -> ScheduleInfo:
+async def put_schedule(call: Call) -> ScheduleInfo:
     if not isinstance(job := call.body.get("job"), dict):
         raise InvalidArgument('job: must be an object with the keys of a job file, for example {"argv": ["date"]}')
-    given = asdict(convert(call.body | {"job": {}}, NewSchedule))
+    given = asdict(convert(call.body | {"job": {}}, ScheduleSettings if call.path else NewSchedule))
+    given |= {"replaces": bool(call.path), **call.path}
     del given["job"]
     return await call.ask(api.CreateSchedule(**given, spec=await _spec(call, job, "job"), token=call.token()))
 
@@ -157,7 +198,8 @@ async def get_job(call: Call) -> Job:
                     if 0 < query.after_revision < update.job.revision:
                         break
     info = await call.ask(api.GetJob(id, query.include_config))
-    return await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
+    job = await call.master.compute(lambda: job_view(info), call.by) if info.spec else job_view(info)
+    return replace(job, waiting=None, members=None) if call.without_leader else job
 
 
 async def list_tasks(call: Call) -> Tasks:
@@ -185,3 +227,12 @@ async def list_events(call: Call) -> Events:
     page = await call.ask(api.JobEvents(call.path["id"], revision, seq, call.query.size))
     last = page.events[-1] if len(page.events) == call.query.size else None
     return Events(page.events, call.page_token((last.revision, last.seq)) if last else "", page.warning)
+
+
+async def list_checkpoints(call: Call) -> Checkpoints:
+    call.master.allow_stale(False)  # only the leader reads them from a database
+    found = await call.ask(
+        api.ListCheckpoints(api.Holder(call.path["id"]), "", call.position(str, ""), call.query.size)
+    )
+    token = call.page_token(found[-1].key) if len(found) == call.query.size else ""
+    return Checkpoints([CheckpointInfo(one.key, one.size, one.attempt, one.updated_at_ms) for one in found], token)

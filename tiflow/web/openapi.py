@@ -6,17 +6,32 @@ from http import HTTPStatus
 from typing import Any
 
 from msgspec import json
+from msgspec.structs import fields
 
 from tiflow import __version__
 from tiflow.web.errors import Error
 from tiflow.web.route import Route
 from tiflow.web.routes import PREFIX, ROUTES
 
+_NAME = {"type": "string", "examples": ["example"]}
+_JOB = {"argv": ["echo", "{item}"], "items": ["a", "b"]}
+_EXAMPLES = {
+    "JobFile": _JOB,
+    "NewSchedule": {"name": "nightly", "cron": "30 1 * * *", "job": _JOB},
+    "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
+    "Bulk": {"action": "pause", "ids": ["example"]},
+}
 _KEY = {
     "name": "Idempotency-Key",
     "in": "header",
     "description": "Any unique text. A repeated request with the same key has no further effect.",
     "schema": {"type": "string"},
+}
+_CONSISTENCY = {
+    "name": "consistency",
+    "in": "query",
+    "description": "`stale`: this master answers from its own copy, even without a leader.",
+    "schema": {"enum": ["strong", "stale"], "default": "strong"},
 }
 
 
@@ -27,6 +42,8 @@ def document() -> dict[str, Any]:
     references, schemas = json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schema_of = dict(zip(kinds, references, strict=True))
     queries = {kind: schemas.pop(kind.__name__)["properties"] for kind in {route.query for route in ROUTES}}
+    for name, example in _EXAMPLES.items():
+        schemas[name]["examples"] = [example]
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         operation = _operation(route, queries[route.query], schema_of)
@@ -45,7 +62,7 @@ def bodies(route: Route) -> tuple[Any, ...]:
 
 def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -> dict[str, Any]:
     names = re.findall(r"{(\w+)}", route.path)
-    parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names]
+    parameters = [{"name": name, "in": "path", "required": True, "schema": _NAME} for name in names]
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
     errors = [400, 401, 403, 500, 503, *route.errors, *[404] * len(names), *[413, 415, 504] * (route.method != "GET")]
     answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
@@ -54,7 +71,7 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
         "summary": route.summary,
         "tags": [route.path.partition("/")[0]],
         "x-role": route.role,
-        "parameters": [*parameters, *[_KEY] * route.takes_key],
+        "parameters": [*parameters, *[_KEY] * route.takes_key, *[_CONSISTENCY] * (route.method == "GET")],
         "responses": {
             str(status): {"description": HTTPStatus(status).phrase, **_answer(kind, schema_of)}
             for status, kind in answers.items()
@@ -62,7 +79,8 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
     }
     if schemas := [schema_of[kind] for kind in bodies(route)]:
         schema = {"anyOf": schemas} if len(schemas) > 1 else schemas[0]
-        operation["requestBody"] = {"required": route.converts_body, **_content(schema)}
+        required = route.converts_body or any(field.required for field in fields(route.body))
+        operation["requestBody"] = {"required": required, **_content(schema)}
     return operation
 
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import cache
 from typing import Annotated, Any, Literal, Protocol, TypeVar, get_origin
+from urllib.parse import quote
 from uuid import uuid4
 
 import msgspec
@@ -42,8 +43,28 @@ class Master(Protocol):
 
     def stream(self, request: api.Request[T], by: str) -> AsyncGenerator[T, None]: ...
 
+    def allow_stale(self, allowed: bool) -> None:
+        """Set whether this master answers the current request from its own copy of the state."""
+
     async def compute(self, work: Callable[[], T], by: str) -> T:
         """Run expensive work in a thread."""
+
+
+class Position(Struct, frozen=True):
+    """How current the copy of a master is."""
+
+    revision: int
+    leader: str  #: "": none
+    contact_ms: int | None  #: since it has heard from a leader; None: never
+    is_leader: bool
+
+    def headers(self) -> dict[str, str]:
+        contact = "" if self.contact_ms is None else str(self.contact_ms)
+        return {
+            "tiflow-revision": str(self.revision),
+            "tiflow-leader": quote(self.leader, ":[]"),
+            "tiflow-contact-ms": contact,
+        }
 
 
 class Parameters(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -83,6 +104,7 @@ class Call(Struct, frozen=True):
     query: Any
     body: Any
     headers: Mapping[str, str]
+    without_leader: bool = False  #: whether a follower answers, which does not know sessions and members
 
     @property
     def key(self) -> str:
@@ -130,10 +152,15 @@ class Route(Struct, frozen=True):
     takes_key: bool = False  #: whether it reads the header Idempotency-Key
     converts_body: bool = False  #: whether the handler gets the body as a dict, to give better errors
 
-    async def serve(self, master: Master, request: Request) -> Response:
+    async def serve(self, master: Master, request: Request, position: Position) -> Response:
+        response = await self._respond(master, request, position.is_leader)
+        response.headers.update(position.headers())
+        return response
+
+    async def _respond(self, master: Master, request: Request, is_leader: bool) -> Response:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
-                answer = await self.handler(await self._call(master, request))
+                answer = await self.handler(await self._call(master, request, is_leader))
                 if isinstance(answer, Stream):
                     return _StreamResponse(answer, await anext(answer.parts, b""))
             return Response(json.encode(answer), media_type="application/json")
@@ -146,7 +173,11 @@ class Route(Struct, frozen=True):
             log.exception("request_failed", throttle=(self.path, type(bug)), method=self.method, route=self.path)
             return error_response(Internal(f"{type(bug).__name__}: {bug}; see the master's log"))
 
-    async def _call(self, master: Master, request: Request) -> Call:
+    async def _call(self, master: Master, request: Request, is_leader: bool) -> Call:
+        consistency = request.query_params.getlist("consistency") if self.method == "GET" else []
+        if consistency not in ([], ["strong"], ["stale"]):
+            raise InvalidArgument(f"consistency = {','.join(consistency)[:40]!r}: must be strong or stale")
+        master.allow_stale(is_stale := consistency == ["stale"])
         query, body = _query(request, self.query), _json_object(await read_body(request, BODY_BYTES_MAX))
         by = request.scope.get("state", {}).get(COMMON_NAME) or (request.client.host if request.client else "")
         return Call(
@@ -157,6 +188,7 @@ class Route(Struct, frozen=True):
             query,
             body if self.converts_body else convert(body, self.body or Parameters),
             request.headers,
+            is_stale and not is_leader,
         )
 
 
@@ -231,6 +263,8 @@ def _json_object(data: bytes) -> dict[str, Any]:
 def _query(request: Request, kind: type[Struct]) -> Any:
     given: dict[str, Any] = {}
     for name, value in request.query_params.multi_items():
+        if name == "consistency" and request.method in ("GET", "HEAD"):
+            continue
         if name in _lists(kind):
             given.setdefault(name, []).append(value)
         elif name in given:

@@ -1,5 +1,6 @@
 """Makes the routes of Starlette from the table of the REST API."""
 
+from collections.abc import Callable
 from functools import partial
 
 from msgspec import json
@@ -11,14 +12,16 @@ from tiflow.errors import NotFound
 from tiflow.web import openapi
 from tiflow.web.errors import WrongMethod, error_response
 from tiflow.web.members import METHODS, MemberRoutes
-from tiflow.web.route import Master, Route
+from tiflow.web.route import Master, Position, Route
 from tiflow.web.routes import PREFIX, ROUTES
 
 
-def api_routes(master: Master, members: MemberRoutes) -> list[routing.Route]:
+def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Position]) -> list[routing.Route]:
     async def serve(by_method: dict[str, Route], request: Request) -> Response:
         route = by_method.get("GET" if request.method == "HEAD" else request.method)
-        return await route.serve(master, request) if route else _wrong_method(request, ", ".join(by_method))
+        return (
+            await route.serve(master, request, position()) if route else _wrong_method(request, ", ".join(by_method))
+        )
 
     async def document(_: Request) -> Response:
         return Response(json.encode(await master.compute(openapi.document, "")), media_type="application/json")
@@ -26,8 +29,12 @@ def api_routes(master: Master, members: MemberRoutes) -> list[routing.Route]:
     paths: dict[str, dict[str, Route]] = {}
     for route in ROUTES:
         paths.setdefault(PREFIX + route.path, {})[route.method] = route
-    # with no methods named, a path takes all: a wrong one must not reach the routes of job masters
-    routes = [routing.Route(path, partial(serve, by_method), methods=()) for path, by_method in paths.items()]
+    # With no methods named, a path takes all, so that a wrong one does not reach the routes of job masters. But
+    # GET jobs/bulk must reach the job with this id.
+    routes = [
+        routing.Route(path, partial(serve, by_method), methods=() if "{" in path else list(by_method))
+        for path, by_method in paths.items()
+    ]
     routes.append(routing.Route(PREFIX + "jobs/{id}/{path:path}", members.__call__, methods=METHODS))
     return [*routes, routing.Route("/openapi.json", document)]
 

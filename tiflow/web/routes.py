@@ -10,7 +10,7 @@ from tiflow.clock import SystemClock
 from tiflow.rpc import api
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import cluster, engine, jobs
+from tiflow.web import bulk, cluster, engine, jobs
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 PREFIX = "/api/v1/"
@@ -50,9 +50,11 @@ def direct(
 
 # fmt: off
 ROUTES = (
-    Route("GET", "jobs", "viewer", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobFilter),
-    Route("POST", "jobs", "submitter", "Submit a job", jobs.submit_job, engine.Job, body=(JobFile, engine.EngineJob),
-          errors=(404, 409, 429), takes_key=True, converts_body=True),
+    Route("GET", "jobs", "viewer", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList),
+    Route("POST", "jobs", "submitter", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
+          (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True),
+    Route("POST", "jobs/bulk", "submitter", "Cancel, pause, resume or delete up to 1,000 jobs", bulk.change_jobs,
+          bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
     Route("GET", "jobs/{id}", "viewer", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery),
     direct("DELETE", "jobs/{id}", "submitter", "Delete a job that has ended", api.DeleteJob, (409, 429)),
     direct("POST", "jobs/{id}/cancel", "submitter", "Cancel a job", api.CancelJob),
@@ -61,12 +63,16 @@ ROUTES = (
     direct("POST", "jobs/{id}/retry", "submitter", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     Route("GET", "jobs/{id}/tasks", "viewer", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
     Route("GET", "jobs/{id}/events", "viewer", "List the history of a job", jobs.list_events, jobs.Events, Page),
+    Route("GET", "jobs/{id}/checkpoints", "viewer", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
+          Page),
     direct("GET", "jobs/{id}/explain", "viewer", "Explain why tasks wait", api.ExplainJob, key="groups"),
 
     direct("GET", "schedules", "viewer", "List schedules", api.ListSchedules, key="schedules"),
-    Route("POST", "schedules", "submitter", "Create a schedule", jobs.create_schedule, ScheduleInfo,
+    Route("POST", "schedules", "submitter", "Create a schedule", jobs.put_schedule, ScheduleInfo,
           body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
     direct("GET", "schedules/{name}", "viewer", "Get a schedule and its next times", api.GetSchedule),
+    Route("PUT", "schedules/{name}", "submitter", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
+          ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
     direct("DELETE", "schedules/{name}", "submitter", "Delete a schedule, but not its runs", api.DeleteSchedule),
     direct("POST", "schedules/{name}/pause", "submitter", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "submitter", "Resume a schedule", api.ResumeSchedule),

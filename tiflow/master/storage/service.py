@@ -74,6 +74,7 @@ class StorageService:
         self._values = values
         self._members = members
         self._move: tuple[str, Move, asyncio.Task[None]] | None = None  #: with its target
+        self._stale: dict[str, Archive] = {}  #: by location
         self._moved = asyncio.Event()
         raft.on_applied(self._on_applied)
 
@@ -120,19 +121,28 @@ class StorageService:
             with suppress(NoSpace, FailedPrecondition):  # `lead` tries again, unless a move has decided
                 await self._proposer.propose_internal(SetStorage(DATABASE if url else MASTERS))
 
+    def _open(self, location: str, term: int) -> Archive:
+        machine, proposer = self._machine, self._proposer
+        shared, retention_ms = (machine, proposer, self._clock), self._config.metadata.retention_ms
+        if location != MASTERS:
+            return DatabaseArchive(location, self._raft.cluster_id, *shared, term=term, retention_ms=retention_ms)
+        checkpoints = ReplicatedCheckpoints(machine, proposer, self._raft.barrier, self._copy, self._values, term)
+        return MastersArchive(self._copy, checkpoints, *shared, term=term, retention_ms=retention_ms)
+
+    def stale_archive(self) -> Archive:
+        """Return an archive from which a follower can read jobs and their events. Raises FailedPrecondition."""
+        location = self._location() if self._machine.state.storage.place else MASTERS
+        if location not in self._stale:
+            self._stale[location] = self._open(location, 0)
+        self._stale[location].forget_old()
+        return self._stale[location]
+
     @contextmanager
     def opened(self, term: int) -> Iterator[Archive]:
         """Open the archive of a term. Raises FailedPrecondition."""
-        machine, proposer, location = self._machine, self._proposer, self._location()
-        shared, retention_ms = (machine, proposer, self._clock), self._config.metadata.retention_ms
-        if location == MASTERS:
-            checkpoints = ReplicatedCheckpoints(machine, proposer, self._raft.barrier, self._copy, self._values, term)
-            self.archive = MastersArchive(self._copy, checkpoints, *shared, term=term, retention_ms=retention_ms)
-            if self._config.metadata.url:
-                log.warning("metadata_url_ignored", reason=IGNORED_URL)
-        else:
-            cluster_id = self._raft.cluster_id
-            self.archive = DatabaseArchive(location, cluster_id, *shared, term=term, retention_ms=retention_ms)
+        self.archive = self._open(self._location(), term)
+        if isinstance(self.archive, MastersArchive) and self._config.metadata.url:
+            log.warning("metadata_url_ignored", reason=IGNORED_URL)
         self._moved.clear()
         try:
             yield self.archive

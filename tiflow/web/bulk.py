@@ -1,0 +1,73 @@
+"""One action for many jobs."""
+
+import asyncio
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta, Struct
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.rpc import api
+from tiflow.web.engine import JobError
+from tiflow.web.jobs import JobFilter, find_jobs
+from tiflow.web.route import PAGE_SIZE_MAX, Call, Parameters
+
+JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
+_ORDERS: dict[str, Any] = {"cancel": api.CancelJob, "pause": api.PauseJob, "resume": api.ResumeJob}
+
+
+class Bulk(Parameters, frozen=True):
+    """An action for the jobs with these `ids`, or for those that match the `filter` if they are `expect` jobs."""
+
+    action: Literal["cancel", "pause", "resume", "delete"]
+    ids: Annotated[tuple[str, ...], Meta(max_length=JOBS_MAX)] = ()
+    filter: JobFilter | None = None
+    expect: api.Count | None = None
+    reason: api.Text = ""
+
+
+class BulkResult(Struct, frozen=True):
+    """All jobs that were hit, and by id the errors of those for which the action has failed."""
+
+    ids: list[str]
+    errors: dict[str, JobError]
+
+
+async def change_jobs(call: Call) -> BulkResult:
+    bulk: Bulk = call.body
+    if bool(bulk.ids) == (bulk.filter is not None):
+        raise InvalidArgument("body: must have either ids or filter")
+    if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
+        raise InvalidArgument("expect: is missing; count the jobs with ?dry_run=true, and pass their number")
+    result = BulkResult(list(dict.fromkeys(bulk.ids)) if bulk.filter is None else await _ids(call, bulk.filter), {})
+    if bulk.expect not in (None, len(result.ids)):
+        raise FailedPrecondition(
+            f"expect = {bulk.expect}: there are {len(result.ids)} such jobs; nothing has changed"
+        )
+    left = iter(result.ids)
+
+    async def change() -> None:
+        for id in left:
+            request = api.DeleteJob(id) if bulk.action == "delete" else _ORDERS[bulk.action](id, bulk.reason)
+            try:
+                await call.ask(request)
+            except TiflowError as error:
+                result.errors[id] = JobError(error.code, str(error))
+
+    if not call.query.dry_run:
+        await asyncio.gather(*(change() for _ in range(AT_ONCE)))
+    return result
+
+
+async def _ids(call: Call, wanted: JobFilter) -> list[str]:
+    ids: list[str] = []
+    before_uid = 0
+    for _ in range(PAGES_MAX):
+        page = await find_jobs(call, wanted, before_uid, PAGE_SIZE_MAX)
+        if page.warning:
+            raise Unavailable(page.warning)
+        ids += [job.id for job in page.jobs]
+        if len(ids) > JOBS_MAX:
+            raise InvalidArgument(f"filter: matches more than {JOBS_MAX} jobs; narrow it, for example by time")
+        if not (before_uid := page.next):
+            return ids
+    raise InvalidArgument(f"filter: would search more than {PAGES_MAX * PAGE_SIZE_MAX} jobs; add a state, or use ids")
