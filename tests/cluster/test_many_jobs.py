@@ -36,13 +36,13 @@ def test_each_request_takes_short_steps(new_cluster):
     client.submit(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
     for id in ("waiting", "fill"):
         client.submit(JobSpec(id, (NOWHERE,)))
-    steps_s: dict[str, list[float]] = defaultdict(lambda: [0.0] * 3)
+    steps_s: dict[str, dict[int, float]] = defaultdict(dict)  # by name and round
 
     def measured(name: str, work: Callable[[], Any]) -> Any:
         probe.take(cluster.directory / "step")
         reply = work()
         client.get("failed")  # the probe records a step in the next one
-        steps_s[name][round] = max(steps_s[name][round], probe.take(cluster.directory / "step"))
+        steps_s[name][round] = max(steps_s[name].get(round, 0), probe.take(cluster.directory / "step"))
         return reply
 
     def ask(request: api.Request[Any]) -> Any:
@@ -59,11 +59,14 @@ def test_each_request_takes_short_steps(new_cluster):
         for requests in (read, change_jobs, use_pool, use_long_running_job, use_schedule, manage):
             requests(ask)
         measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
+        best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
+        if max(best_s.values()) <= STEP_S_MAX:  # on a busy machine, even CPU times have outliers
+            break
 
+    for name in sorted(best_s, key=best_s.get):
+        print(f"{name:20} {best_s[name] * 1_000:5.1f} ms")
     assert api.METHODS.keys() - steps_s.keys() == NOT_SENT
-    for name, times_s in sorted(steps_s.items(), key=lambda item: min(item[1])):
-        print(f"{name:20}", *(f"{step_s * 1_000:5.1f} ms" for step_s in times_s))
-    assert {name: times_s for name, times_s in steps_s.items() if min(times_s) > STEP_S_MAX} == {}
+    assert {name: step_s for name, step_s in best_s.items() if step_s > STEP_S_MAX} == {}
 
 
 def token() -> tuple[str, int]:

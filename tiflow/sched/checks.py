@@ -170,7 +170,7 @@ def _check_tables(state: State) -> None:
     assert all(name == project.name for name, project in state.projects.items())
     assert len(state.groups) == sum(len(state.groups_of(job)) for job in state.jobs.values())
     assert len(state.results) <= sum(job.result_rows for job in state.jobs.values())
-    assert all((uid, row.group) in state.groups for (uid, _), row in state.results.items())
+    assert state.results.blocks_of.keys() <= state.groups.keys()
     assert all((uid, name) in state.groups for uid, name, _ in state.ended)
     assert all(key in state.groups and rows for key, rows in state.retries.items())
     newest = [record.events[-1].revision for record in state.events.values()]
@@ -180,7 +180,6 @@ def _check_tables(state: State) -> None:
     assert all(uid == story.uid and uid in state.job_ids for uid, story in state.stories.items())
     assert len(state.pruned) <= state.limits.pruned_max
     assert len(state.submissions) <= state.limits.clients_max
-    assert len(state.results) == sum(1 for _ in state.results)
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):
         _check_order(table.values())

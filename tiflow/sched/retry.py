@@ -43,7 +43,8 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, retries=0)
     job = with_deadlines(job, state.now_ms)
     again = 0
-    draft.retried = 0 if command.group or command.tasks else job.uid
+    is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)
+    draft.retried = 0 if is_partial else job.uid
     for group in groups:
         waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
         named = command.group in ("", group.name)

@@ -213,7 +213,8 @@ def test_an_expensive_regex_does_not_block_the_leader(cluster):
         cluster.register(f"e{i}", labels={"k": "".join(random.choices("ab", k=255)) + "!"})
 
     started = time.process_time()
-    places = plan(cluster.state, cluster.now_ms, dict.fromkeys(cluster.state.executors, 1), looks=Looks())
+    targets, looks = dict.fromkeys(cluster.state.executors, 1), Looks()
+    places = [place for _ in range(2) for place in plan(cluster.state, cluster.now_ms, targets, looks=looks)]
 
     assert time.process_time() - started < 1
     assert {place.uid for place in places} == {plain.uid}

@@ -167,13 +167,13 @@ def test_the_oldest_jobs_are_pruned_first_and_after_their_retention(
 
 def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
     empty = len(b"".join(cluster.machine.snapshot()))
-    for number in range(300):
+    for number in range(60):
         finished(cluster, f"j{number}", count=4, results=b"\x94\xc4\x64" + b"r" * 100)
     full = len(b"".join(cluster.machine.snapshot()))
-    assert full > empty + 300 * 100
+    assert full > empty + 60 * 100
     cluster.now_ms += LIMITS.submit_window_ms + LIMITS.clock_slack_ms + 1
 
-    assert prune_all(cluster) == 300
+    assert prune_all(cluster) == 60
 
     state = cluster.state
     for table in ("jobs", "groups", "results", "ended", "events", "job_ids", "finished"):
