@@ -29,12 +29,9 @@ def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Pos
     paths: dict[str, dict[str, Route]] = {}
     for route in ROUTES:
         paths.setdefault(PREFIX + route.path, {})[route.method] = route
-    # With no methods named, a path takes all, so that a wrong one does not reach the routes of job masters. But
-    # GET jobs/bulk must reach the job with this id.
-    routes = [
-        routing.Route(path, partial(serve, by_method), methods=() if "{" in path else list(by_method))
-        for path, by_method in paths.items()
-    ]
+    routes = [routing.Route(path, partial(serve, found), methods=list(found)) for path, found in paths.items()]
+    # then the same paths for all other methods, which must not reach the routes of job masters
+    routes += [routing.Route(path, partial(serve, found), methods=()) for path, found in paths.items()]
     routes.append(routing.Route(PREFIX + "jobs/{id}/{path:path}", members.__call__, methods=METHODS))
     return [*routes, routing.Route("/openapi.json", document)]
 
