@@ -53,7 +53,7 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
     leader = cluster.wait_leader()
     with urllib.request.urlopen(f"http://{cluster.http_addresses[leader]}/metrics") as answer:
         lines = answer.read().decode().splitlines()
-    (line,) = [line for line in lines if line.startswith("tiflow_tasks_cpu_seconds_total ")]
+    (line,) = [line for line in lines if line.startswith("tiflow_task_cpu_seconds_total ")]
     assert float(line.split()[1]) > 0.04
 
 

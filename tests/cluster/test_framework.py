@@ -254,7 +254,7 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
             assert {name: one["count"] for name, one in shown.items()} == {
                 f"worker-{number}": job.changes for number in range(WORKERS)
             }
-        metrics = f"http://{shared.http_addresses[shared.wait_leader()]}/metrics"
+        metrics = f"http://{shared.http_addresses[shared.wait_leader()]}/metrics/jobs"
 
         def ticks() -> list[str]:
             with urllib.request.urlopen(metrics, timeout=10) as response:

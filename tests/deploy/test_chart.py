@@ -27,6 +27,7 @@ VALUES = {
     "chaos": "chaosTestCase.enabled=true",
     "chaos with tls": f"chaosTestCase.enabled=true,tls.enabled=true,{SECRETS}",
     "everything": "chaosTestCase.enabled=true,networkPolicy.enabled=true,serviceMonitor.enabled=true,"
+    "serviceMonitor.executors=true,prometheusRule.enabled=true,grafanaDashboard.enabled=true,"
     "executor.labels.zone=eu,executor.slots=4",
 }
 INVALID = {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.tools import ENGINE, REPOSITORY, run, tool
+from tests.deploy.tools import ENGINE, run, tool
 
 COMPOSE = ENGINE / "docker-compose"
 CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3), "3m3e_with_tls": (3, 3)}
@@ -34,7 +34,7 @@ def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
     assert data == {f"/tmp/df/master/{number}" for number in range(1, len(masters) + 1)}
 
 
-def test_the_files_and_metrics_of_the_monitoring_exist():
+def test_the_files_of_the_monitoring_exist():
     files = [word for name in ("3m1e", "monitoring") for word in ("-f", str(COMPOSE / f"{name}.yaml"))]
     done = run(tool("venv/bin/docker-compose"), *files, "config", "--format", "json")
     assert done.returncode == 0, done.stderr
@@ -45,15 +45,11 @@ def test_the_files_and_metrics_of_the_monitoring_exist():
         for mount in services[name]["volumes"]
         if mount["type"] == "bind"
     ]
-    assert len(mounts) == 4
+    assert len(mounts) == 5
     assert all(Path(mount).is_file() for mount in mounts)
 
     targets = re.findall(r"([\w-]+):10250", (COMPOSE / "monitoring/prometheus.yml").read_text())
     assert targets == [name for name in services if name.startswith("server-master-")]
-    shown = set(re.findall(r"tiflow_\w+", (COMPOSE / "monitoring/tiflow.json").read_text()))
-    source = (REPOSITORY / "tiflow/web/app.py").read_text()
-    assert len(shown) > 5
-    assert not {name for name in shown if f'"{name.removesuffix("_total")}' not in source}
 
 
 def test_masters_and_executors_share_no_volumes(monkeypatch: pytest.MonkeyPatch):

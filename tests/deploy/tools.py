@@ -16,9 +16,10 @@ def tool(name: str) -> str:
     """Return the path of a program. If it is missing, skip the test, or fail it in CI."""
     path = TOOLS / name
     if not path.exists():
+        script = "test-setup.sh" if name == "promtool" else "deploy-tools.sh"
         if os.environ.get("CI"):
-            pytest.fail(f"{path} is missing: run scripts/deploy-tools.sh")
-        pytest.skip(f"{path} is missing: run scripts/deploy-tools.sh")
+            pytest.fail(f"{path} is missing: run scripts/{script}")
+        pytest.skip(f"{path} is missing: run scripts/{script}")
     return str(path)
 
 

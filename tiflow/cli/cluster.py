@@ -36,7 +36,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     """
     with connect(master_addrs) as client:
         info = client.cluster_status()
-    trouble = diagnose(info.masters)
+    trouble = diagnose(info.masters) or ("the leader does not answer; retry" if info.jobs is None else "")
     if as_json:
         print_json({"healthy": not trouble, "trouble": trouble, "cluster": info})
         return 1 if trouble else 0
@@ -152,6 +152,9 @@ def _show(info: "ClusterInfo") -> None:
     )
     database = info.metadata
     echo()
+    if info.jobs is None or info.executors is None:
+        print_fields([(name, "unknown (no leader answers)") for name in ("executors", "jobs", "metadata")])
+        return
     print_fields(
         [
             ("cluster", info.cluster_id),

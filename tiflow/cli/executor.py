@@ -20,6 +20,7 @@ POLL_S = 0.2
 @click.option("--join", metavar="HOST:PORT,...", multiple=True, help="Addresses of one or more masters.")
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10241.")
 @click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
+@click.option("--http-addr", metavar="HOST:PORT", help="Address of /metrics, /healthz and /readyz. Default: none.")
 @click.option("--name", help="Unique name. Default: derived from the advertise address.")
 @click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
 @click.option("--labels", metavar="K=V,...", multiple=True, help="Labels that jobs can select, for example zone=eu.")

@@ -165,6 +165,7 @@ def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
     leader = _leader(masters)
     peers = {peer.name: peer for peer in leader.peers} if leader is not None else {}
     names = {master.address: master.name for master in masters if master.reachable}
+    names |= {name: name for name in names.values()}  # a single master knows itself by name
     rows: list[tuple[object, ...]] = []
     for master in masters:
         peer = peers.get(master.name) or peers.get(master.address)  # masters know each other by address
@@ -186,7 +187,7 @@ def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
                 master.address,
                 "learner" if master.learner else master.role,
                 master.term,
-                names.get(master.leader, "-"),
+                names.get(master.leader, "unknown"),
                 master.commit_index,
                 master.applied_index,
                 *followed[:2],

@@ -236,6 +236,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     join: tuple[str, ...] = ()  #: host:port of one or more masters
     addr: str = "127.0.0.1:10241"
     advertise_addr: str = ""
+    http_addr: str = ""  #: address of /metrics, /healthz and /readyz; "": no HTTP server
     data_dir: str = "./data/executor"
     slots: int = 0  #: number of tasks that run concurrently; 0: the number of cores
     drain_timeout: str = "10s"  #: time that running tasks have to finish after SIGTERM; then they are handed back
@@ -281,7 +282,7 @@ def load_master(path: str | None, **overrides: Any) -> MasterConfig:
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
     slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
-    sandbox_user."""
+    sandbox_user, http_addr."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
@@ -393,9 +394,10 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
     _check_tasks(config, where)
-    _check_security(config.security, {"addr": addr}, where)
+    http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
+    _check_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
     _check_log(config.log, where)
-    return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, join=join)
+    return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, http_addr=http_addr, join=join)
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
@@ -500,6 +502,7 @@ _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
     "metadata_url": "metadata.url",
 }
 _EXECUTOR_OVERRIDES = _SHARED_OVERRIDES | {
+    "http_addr": "http-addr",
     "sandbox_user": "sandbox.user",
     "join": "join",
     "slots": "slots",

@@ -58,6 +58,7 @@ class DiskMonitor:
         self._running = running
         self._on_change = on_change
         self._problem = ""
+        self.logs_bytes: int | None = None  #: after the last pruning
 
     async def run(self) -> None:
         """Check the disk and prune logs periodically, until canceled."""
@@ -81,6 +82,8 @@ class DiskMonitor:
 
     async def _prune(self) -> None:
         older_than_s, bytes_max = time.time() - self._retention.logs_age_s, self._retention.logs_bytes_max
-        removed = await asyncio.to_thread(logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running()))
+        removed, self.logs_bytes = await asyncio.to_thread(
+            logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running())
+        )
         if removed:
             log.info("logs_pruned", jobs=len(removed))

@@ -201,9 +201,10 @@ class LogReader:
         return list(_STAMP.iter_unpack(data[: len(data) // _STAMP.size * _STAMP.size]))
 
 
-def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collection[int]) -> list[int]:
+def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collection[int]) -> tuple[list[int], int]:
     """Remove the logs of jobs that were last written before `older_than_s` (Unix time), then the oldest until the
-    total size is at most `bytes_max`, except those of `running` jobs. Return the uids of the removed jobs."""
+    total size is at most `bytes_max`, except those of `running` jobs. Return the uids of the removed jobs, and the
+    size of the other logs."""
     jobs = []
     for name in job_uids(f"{data_dir}/logs"):
         size, newest_s = _disk_usage(f"{data_dir}/logs/{name}")
@@ -214,7 +215,7 @@ def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collectio
             remove_tree(f"{data_dir}/logs/{uid}")
             total -= size
             removed.append(uid)
-    return removed
+    return removed, total
 
 
 def job_uids(directory: str) -> list[int]:

@@ -204,7 +204,7 @@ async def _serve(
     loop.set_exception_handler(_exit_on_bug)
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
-    async with _served(config, data_dir, runner, tls):
+    async with _served(config, data_dir, runner, tls), contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
             name=config.name or config.advertise_addr or config.addr,
@@ -239,6 +239,12 @@ async def _serve(
             end=runner.kill_for_excess,
         )
         monitor.check()  # before the first task can arrive
+        if config.http_addr:
+            from tiflow.exec.monitoring import Monitoring  # only now, because the HTTP server needs memory
+
+            await stack.enter_async_context(
+                Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
+            )
         monitoring = asyncio.create_task(monitor.run())
         limiting = asyncio.create_task(bounds.run())
         connected = asyncio.create_task(session.run())

@@ -55,6 +55,10 @@ class Outbox:
         self._started: dict[tuple[int, int], int] = {}  #: (placement, index) → its pending `started` report
         self._unjournaled: dict[int, Report] = {}  #: ended tasks that are not in the journal yet
         self._seq = 0
+        self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
+
+    def __len__(self) -> int:
+        return len(self._pending) + sum(len(batch.reports) for batch in self.in_flight.values())
 
     def __bool__(self) -> bool:
         """Whether there are reports that are not committed yet."""
@@ -158,6 +162,7 @@ class Outbox:
         self._unjournaled.clear()
 
     def _end(self, report: Report) -> None:
+        self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
         if self._started:
             for index in range(report.start, report.stop):
                 number = self._started.pop((report.placement, index), None)

@@ -113,6 +113,10 @@ class Runner:
         """Whether any slot is busy, except with processes that hang in the kernel."""
         return self.agent.busy_slots > sum(attempt.token in self._stuck for attempt in self.attempts())
 
+    @property
+    def worker_starts(self) -> int:
+        return self._workers.forked
+
     def attempts(self) -> list[Attempt]:
         """Return the running attempts."""
         commands = [Attempt(command.token, command.work_dir) for command in self._commands.values()]

@@ -139,6 +139,7 @@ class Session:
         self._refused_since: float | None = None
         self._received_at = 0.0
         self._closing = False
+        self.is_open = False  #: whether a leader has welcomed the current stream
         self._sent_unhealthy = ""
         runner.on_change, runner.members.on_report = self._on_change, self._wake.set
 
@@ -276,6 +277,7 @@ class Session:
         async with asyncio.timeout(self._pace.welcome_s_max):
             welcome = await self._read_welcome(stream)
         self._welcome(address, welcome)
+        self.is_open = True
         receiving = asyncio.create_task(self._receive(stream))
         tasks = [receiving, asyncio.create_task(self._send(stream)), asyncio.create_task(self._watch_leader())]
         if welcome.relayed_from:
@@ -288,6 +290,7 @@ class Session:
             # after a goodbye the leader closes the stream
             await asyncio.wait([receiving], timeout=GOODBYE_S_MAX)
         finally:
+            self.is_open = False
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)

@@ -284,7 +284,7 @@ class Workers:
         self._clean: list[WorkerProcess] = []  #: oldest first
         self._idle: list[WorkerProcess] = []  #: least recently used first
         self._ending: dict[str, WorkerProcess] = {}  #: processes that are being killed, by token
-        self._forked = 0
+        self.forked = 0
         self._last_job = 0, float("-inf")  #: uid of the last job that got a clean process, and the time
         self._clean_wanted = slots
         self._refilling: asyncio.TimerHandle | None = None
@@ -330,8 +330,8 @@ class Workers:
             self._clean.append(self._fork())
 
     def _fork(self) -> WorkerProcess:
-        self._forked += 1
-        token = f"w{self._forked}"
+        self.forked += 1
+        token = f"w{self.forked}"
         process = WorkerProcess(token, self._settings.of(token), self._recent, self._on_notification)
         self._guardian.start_worker(token, process.child_fds)
         process.close_child_fds()

@@ -343,6 +343,10 @@ class Leader:
     def _stretch_ms(self) -> int:
         return self._leases.stretch_ms(self._machine.state)
 
+    def lease_age_s(self) -> float:
+        """See `Leases.age_s`."""
+        return self._leases.age_s(asyncio.get_running_loop().time())
+
     def _renew(self, uid: str, incarnation: int) -> bool:
         return self._leases.grant(uid, incarnation, asyncio.get_running_loop().time(), self._stretch_ms)
 

@@ -39,6 +39,7 @@ def ttl_within_s(time_s: float) -> float:
 class _Lease(Struct):
     incarnation: int
     until_s: float
+    renewed_s: float
     inherited_until_s: float = -inf  #: latest end of a stretched lease from an earlier leader
     expiring: bool = False
 
@@ -101,13 +102,17 @@ class Leases:
         incarnation is outdated."""
         lease, until_s = self._leases.get(uid), now_s + self._duration_s(stretch_ms)
         if lease is None or lease.incarnation < incarnation:
-            self._leases[uid] = _Lease(incarnation, max(until_s, self._held_until_s))
+            self._leases[uid] = _Lease(incarnation, max(until_s, self._held_until_s), now_s)
             self._next_s = min(self._next_s, self._leases[uid].end_s)
             return True
         if lease.expiring or lease.incarnation != incarnation:
             return False
-        lease.until_s = max(lease.until_s, until_s)
+        lease.until_s, lease.renewed_s = max(lease.until_s, until_s), now_s
         return True
+
+    def age_s(self, now_s: float) -> float:
+        """Return the longest time since a lease was renewed; 0 if there is none."""
+        return now_s - min([lease.renewed_s for lease in self._leases.values()], default=now_s)
 
     def expired(self, now_s: float) -> list[tuple[str, int]]:
         """Return (uid, incarnation) of the leases that have expired. They can no longer be renewed."""

@@ -25,6 +25,7 @@ from tiflow.master.comparison import Comparison
 from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
+from tiflow.master.monitoring.service import Monitoring
 from tiflow.master.proposer import Proposer
 from tiflow.master.relay import Relay
 from tiflow.master.requests import Api
@@ -49,16 +50,14 @@ from tiflow.rpc.tls import Tls, add_port
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
-from tiflow.web.app import build
 from tiflow.web.guard import Guard
 from tiflow.web.members import MemberRoutes
 from tiflow.web.route import Position
-from tiflow.web.router import api_routes
-from tiflow.web.server import WebServer
+from tiflow.web.router import api_routes, application
+from tiflow.web.server import WebServer, in_use, listen
 
 STOP_GRACE_S = 2.0
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
-LAG_INTERVAL_S = 0.25
 
 log = structlog.get_logger()
 
@@ -105,7 +104,14 @@ class _Master:
         self.proposer = Proposer(self.raft, self.machine, self.clock)
         self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
-        self.lag = _LoopLag()
+        self.monitoring = Monitoring(
+            self.raft,
+            self.machine,
+            self.service,
+            metadata=self._metadata_state,
+            differs=lambda: self.comparison.difference is not None,
+            clocks_ms=self.clock.offsets_ms,
+        )
         names = tuple(member.name for member in self.members)
         self.storage = StorageService(
             config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
@@ -131,7 +137,7 @@ class _Master:
         async with contextlib.AsyncExitStack() as stack:
             # check the ports first, so that errors are reported before the log is opened and an election begins
             listener = (
-                stack.enter_context(_listen(self.config.http_addr, "--http-addr")) if self.config.http_addr else None
+                stack.enter_context(listen(self.config.http_addr, "--http-addr")) if self.config.http_addr else None
             )
             _check_port_free(self.config.addr, "--addr")
             await self.raft.check_address()
@@ -143,7 +149,7 @@ class _Master:
             await stack.enter_async_context(self._serve_grpc(server))
             web = await stack.enter_async_context(self._serve_web(listener))
             stack.push_async_callback(self._transfer_leadership)
-            background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.lag.measure())]
+            background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.monitoring.run())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
             background += map(asyncio.create_task, (self.copy.run(), self.values.run()))
             background.append(asyncio.create_task(self.raft.watch_address()))
@@ -287,9 +293,9 @@ class _Master:
         )
         self.raft.add_to_server(server)
         callers = Callers(self.tls, [member.address for member in self.members])
-        server.add_generic_rpc_handlers((ClientServer(api, callers),))
+        server.add_generic_rpc_handlers((ClientServer(api, callers, self.monitoring.grpc),))
         relay = Relay(self.config.name, self.raft, self.channels)
-        sessions = SessionServer(self.service, relay, callers)
+        sessions = SessionServer(self.service, relay, callers, self.monitoring.grpc)
         server.add_generic_rpc_handlers((session_handler(sessions.Session),))
         return server
 
@@ -297,7 +303,7 @@ class _Master:
     async def _serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
         host = parse_address(self.config.advertise_addr, "advertise-addr")[0]
         if not (port := add_port(server, self.config.addr, self.tls, host)):
-            raise FailedPrecondition(_in_use(self.config.addr, "--addr"))
+            raise FailedPrecondition(in_use(self.config.addr, "--addr"))
         await server.start()
         shedding = asyncio.create_task(connections.shed(port, self.budget.grpc))
         try:
@@ -313,19 +319,10 @@ class _Master:
             yield ""
             return
         members = MemberRoutes(lambda: self.machine.state, self.channels)
-        app = build(
-            lambda: self.machine.state,
-            self.raft.status,
-            lambda: self.lag.worst_s,
-            self._metadata_state,
-            self.service.samples,
-            api_routes(self.api, members, self._position),
-            lambda: self.comparison.difference is not None,
-            lambda: {"master": self.clock.offsets_ms(), "executor": self.service.executor_clocks_ms()},
-        )
+        app = application([*self.monitoring.routes(), *api_routes(self.api, members, self._position)])
         addresses = (self.config.http_addr, *(member.address for member in self.members))
         hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
-        server = WebServer(Guard(app, hosts, self.tls), self.tls, self.budget.http)
+        server = WebServer(self.monitoring.http.middleware(Guard(app, hosts, self.tls)), self.tls, self.budget.http)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
             host, port = listener.getsockname()[:2]
@@ -339,31 +336,12 @@ class _Master:
         return Position(
             self.machine.state.revision,
             node.leader or "",
-            getattr(node, "leader_contact_ms", None),
+            node.leader_contact_ms,
             self.raft.is_leader,
         )
 
     def _metadata_state(self) -> dict[str, Any]:
         return self.storage.status() or {"state": "restoring" if self.service.restoring else "not leading"}
-
-
-class _LoopLag:
-    """The lag of the event loop: the longest delay of a timer in the last 5 s."""
-
-    def __init__(self) -> None:
-        self._recent: list[float] = [0.0]
-
-    @property
-    def worst_s(self) -> float:
-        return max(self._recent)
-
-    async def measure(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            due_s = loop.time() + LAG_INTERVAL_S
-            await asyncio.sleep(LAG_INTERVAL_S)
-            self._recent.append(max(0.0, loop.time() - due_s))
-            del self._recent[: -int(5 / LAG_INTERVAL_S)]
 
 
 async def _cancel(*tasks: asyncio.Task[Any]) -> None:
@@ -409,29 +387,6 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
     )
 
 
-def _in_use(address: str, option: str) -> str:
-    return f"{option} = {address}: is in use by another process; stop it, or use another port"
-
-
-def _listen(address: str, option: str) -> socket.socket:
-    host, port = parse_address(address, option)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.socket(family, socket.SOCK_STREAM)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        listener.bind((host, port))
-    except OSError as error:
-        listener.close()
-        if error.errno == 98:
-            raise FailedPrecondition(_in_use(address, option)) from None
-        raise FailedPrecondition(
-            f"{option} = {address}: cannot be bound ({error.strerror}); use an address of this machine"
-        ) from None
-    listener.listen(socket.SOMAXCONN)
-    listener.setblocking(False)
-    return listener
-
-
 def _check_port_free(address: str, option: str) -> None:
     """Raise FailedPrecondition with the reason if the port cannot be bound: gRPC only reports "failed to bind"."""
-    _listen(address, option).close()
+    listen(address, option).close()

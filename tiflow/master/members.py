@@ -153,14 +153,14 @@ class MemberTracker:
         return sorted(found, key=_display_order)
 
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:
-        """Return (job id, name of the member, metric) for all running attempts."""
+        """Return (job id, name of the member, metric) for all running attempts. The state may change meanwhile."""
         state = self._machine.state
-        for (uid, group, index), reported in self._reported.items():
+        for (uid, group, index), reported in self._reported.copy().items():
             placement = state.placements.get(reported.placement)
             if reported.samples and placement is not None and placement.left >> (index - placement.start) & 1:
-                count = state.groups[uid, group].count
+                job, name = state.job_ids[uid], name_of(group, index, state.groups[uid, group].count)
                 for sample in reported.samples:
-                    yield state.job_ids[uid], name_of(group, index, count) or MASTER_GROUP, sample
+                    yield job, name or MASTER_GROUP, sample
 
     def _send_updates(self) -> dict[int, Exception]:
         """Send changes to all job masters. Return the errors of jobs for which this failed, by job uid."""
@@ -253,7 +253,7 @@ _ENDS = {"failed": FAILED, "released": HANDED_BACK, "canceled": HANDED_BACK}
 
 
 def _is_metric(sample: pb.Sample) -> bool:
-    """Whether Prometheus accepts the metric. An invalid one would make all of /metrics unreadable."""
+    """Whether Prometheus accepts the metric. An invalid one would make all of /metrics/jobs unreadable."""
     return sample.kind in ("", "gauge", "counter") and all(map(_is_name, (sample.name, *sample.labels)))
 
 

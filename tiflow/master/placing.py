@@ -18,6 +18,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.sampling import SAMPLE_MAX, Sampler, run_anywhere, tasks_for_sample
 from tiflow.master.session import Session
 from tiflow.master.task_times import TaskTimes
+from tiflow.metrics import Histogram
 from tiflow.sched.commands import PlaceTasks, TaskEvents
 from tiflow.sched.explain import explain
 from tiflow.sched.machine import Machine
@@ -32,6 +33,7 @@ TASKS_PER_PLAN_MAX = 10_000
 PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own
 #: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
 PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
+PLAN_SECONDS = Histogram()  #: of all terms of this process
 
 
 class Placing:
@@ -119,8 +121,9 @@ class Placing:
 
     async def _plan_or_fail_jobs(self, now_ms: int) -> PlaceTasks:
         """Return a plan. If planning raises an exception, fail the jobs that cause it and return an empty plan."""
+        began_s = monotonic()
         try:
-            return self._plan(now_ms)
+            command = self._plan(now_ms)
         except Exception:
             broken = {uid: error for uid in self._machine.state.waiting if (error := self._planning_error(uid))}
             if not broken:
@@ -128,6 +131,8 @@ class Placing:
             for uid, error in broken.items():
                 await self._faults.fail_job(uid, error)
             return PlaceTasks(())
+        PLAN_SECONDS.observe(monotonic() - began_s)
+        return command
 
     def _planning_error(self, uid: int) -> Exception | None:
         """Return the exception that the job causes during planning, if any."""

@@ -1,6 +1,7 @@
 """The gRPC server of a master: client requests and executor sessions on one port."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -30,10 +31,19 @@ SERVER_OPTIONS = [
 ]
 
 
+class ServerCounts:
+    """What the server has handled, for metrics."""
+
+    def __init__(self) -> None:
+        self.requests: Counter[tuple[str, str]] = Counter()  #: by method and status code
+        self.sessions = 0
+
+
 class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves the methods of `rpc.api`."""
 
-    def __init__(self, api: Api, callers: Callers) -> None:
+    def __init__(self, api: Api, callers: Callers, counts: ServerCounts) -> None:
+        self._counts = counts
         self._api = api
         self._callers = callers
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
@@ -48,23 +58,33 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         kind = METHODS.get(name)
 
         async def answer(data: bytes, context: Any) -> bytes:
+            code = "CANCELLED"
             try:
                 if kind is None:
                     raise FailedPrecondition(
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
                         "same release"
                     )
-                return await self._api.answer(kind, data, self._caller(context))
+                reply, code = await self._api.answer(kind, data, self._caller(context)), "OK"
+                return reply
             except TiflowError as error:
+                code = error.code
                 await status.abort(context, error)
+            finally:
+                self._counts.requests["other" if kind is None else name, code] += 1
 
         async def answers(data: bytes, context: Any) -> None:
             assert kind is not None
+            code = "CANCELLED"
             try:
                 async for part in self._api.answers(kind, data, self._caller(context)):
                     await context.write(part)
+                code = "OK"
             except TiflowError as error:
+                code = error.code
                 await status.abort(context, error)
+            finally:
+                self._counts.requests[name, code] += 1
 
         if kind is not None and kind.streams:
             return grpc.unary_stream_rpc_method_handler(answers)
@@ -83,7 +103,8 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
     for those that cannot reach it."""
 
-    def __init__(self, service: Service, relay: Relay, callers: Callers) -> None:
+    def __init__(self, service: Service, relay: Relay, callers: Callers, counts: ServerCounts) -> None:
+        self._counts = counts
         self._service = service
         self._relay = relay
         self._turns = Turns(OPENED_AT_ONCE)
@@ -109,6 +130,8 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
             else:
                 await context.write(pb.LeaderMessage(redirect=pb.Redirect(leader=address or "")))
             return
+        if not (session.closed or session.final_report):
+            self._counts.sessions += 1
         reader = asyncio.create_task(leader.read_session(session, messages))
         reader.add_done_callback(lambda _: session.close())
         try:

@@ -82,6 +82,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     role: str  #: leader, follower, candidate or forming
     term: int
     leader: str | None  #: name of the leader; None: unknown
+    leader_contact_ms: int | None = None  #: time since a message of a leader; 0 on the leader; None: never
     commit_index: int
     applied_index: int
     last_index: int

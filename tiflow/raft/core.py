@@ -299,6 +299,7 @@ class Core(Replication):
         was = self.state
         super()._SyncObj__setState(state)
         if was == LEADER and state != LEADER:
+            self.leader_heard_at = now_s()
             # the library would answer them only when another entry replaces theirs, or never
             self._fail_proposals()
         if state == LEADER:

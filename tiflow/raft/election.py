@@ -42,6 +42,7 @@ class Election(SyncObj):  # type: ignore[misc]
         self._pre_votes: set[str] = set()
         self._failures = 0  # number of pre-votes and elections since the last contact with a leader
         self._leader_contact_at = -1e9
+        self.leader_heard_at: float | None = None  #: the same, but not reset when the connection ends
         self._voters: tuple[int, set[str]] = (0, set())  # term of this member's last election, and the voters for it
         self._delay_s = 0.0  # of the fastest majority; 0: it is not slow
 
@@ -66,6 +67,10 @@ class Election(SyncObj):  # type: ignore[misc]
     @property
     def _election_min_s(self) -> float:
         return max(self._timing.election_min_s, _ELECTION_DELAYS * self._delay_s)
+
+    @property
+    def election_max_s(self) -> float:
+        return self._timing.election_max_s * self._election_min_s / self._timing.election_min_s
 
     @property
     def _SyncObj__raftElectionDeadline(self) -> float:

@@ -22,6 +22,7 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
+from tiflow.metrics import Histogram
 from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import ProposalFailure
@@ -35,6 +36,7 @@ log = structlog.get_logger()
 
 PROPOSALS_MAX: Final = 10_000
 PROPOSALS_BYTES_MAX: Final = 64 << 20
+SILENT_TIMEOUTS_MAX: Final = 2  # election timeouts without a message after which a follower forgets its leader
 TRANSFER_TIMEOUT_S: Final = 3.0
 HANDOVER_PAUSE_S: Final = 1.0  # time without new entries, in which a follower with enough space takes over
 HANDOVER_RETRY_S: Final = 5.0  # retry interval of a leader whose disk is nearly full
@@ -78,6 +80,9 @@ class RaftNode(Driver):
         self._barrier_waiting: list[asyncio.Future[int]] = []
         self._round: _Round | None = None
         self._snapshot_waiting: list[asyncio.Future[int]] = []
+        self._led_term = 0  # newest term whose leader this member has known
+        self.leader_changes = 0
+        self.commit_seconds = Histogram()
 
     # ---- requests
 
@@ -92,9 +97,29 @@ class RaftNode(Driver):
 
     @property
     def leader(self) -> Member | None:
-        """The leader that this master knows, or None."""
-        name = self._core.leader_name
-        return None if name is None else self._members[name]
+        """The leader that this master knows, or None. The core keeps a dead leader until the next election, which
+        never begins without a majority."""
+        name, silent_s = self._core.leader_name, self._leader_silent_s()
+        if name is None or silent_s is None or silent_s > SILENT_TIMEOUTS_MAX * self.election_timeout_s:
+            return None
+        return self._members[name]
+
+    def _leader_silent_s(self) -> float | None:
+        heard_at = self._core.leader_heard_at
+        return 0.0 if self._core.state == LEADER else None if heard_at is None else now_s() - heard_at
+
+    @property
+    def election_timeout_s(self) -> float:
+        """The longest election timeout. It grows while the members are slow."""
+        return self._core.election_max_s
+
+    @property
+    def config(self) -> RaftConfig:
+        return self._config
+
+    @property
+    def fsync_seconds(self) -> Histogram:
+        return self._writer.write_seconds
 
     @property
     def format_of_all(self) -> int | None:
@@ -133,12 +158,14 @@ class RaftNode(Driver):
                 f"{self._core.outstanding} proposals ({self._proposed_bytes} bytes) are pending; retry later"
             )
         future: asyncio.Future[Any] = self._loop.create_future()
+        began_s = now_s()
 
         def answer(reply: Any, lost: ProposalFailure | None) -> None:
             self._proposed_bytes -= len(entry)
             if future.done():
                 return  # the caller was canceled
             if lost is None:
+                self.commit_seconds.observe(now_s() - began_s)
                 future.set_result(reply)
             elif lost.outcome_unknown:
                 future.set_exception(OutcomeUnknown("this master lost leadership before the entry was committed"))
@@ -175,7 +202,7 @@ class RaftNode(Driver):
     def status(self) -> NodeStatus:
         """Return the status of this master, and on the leader that of its followers."""
         core, journal = self._core, self._journal
-        leader = self.leader
+        leader, silent_s = self.leader, self._leader_silent_s()
         return NodeStatus(
             name=self._config.name,
             address=self._members[self._config.name].address,
@@ -183,6 +210,7 @@ class RaftNode(Driver):
             role=self._role(),
             term=self.term,
             leader=leader.name if leader is not None else None,
+            leader_contact_ms=None if silent_s is None else round(silent_s * 1000),
             commit_index=int(core.raftCommitIndex),
             applied_index=int(core.raftLastApplied),
             last_index=journal.last_index,
@@ -301,7 +329,11 @@ class RaftNode(Driver):
             self._applied_seen = core.applied_count
             for callback in self._on_applied:
                 self._notify(callback)
-        self._publish(self._role(), self.term)
+        term = self.term
+        self._publish(self._role(), term)
+        if term != self._led_term and core.leader_name is not None:
+            self.leader_changes += self._led_term > 0
+            self._led_term = term
         if self._snapshot_waiting and not self._snapshots.saving:
             waiting, self._snapshot_waiting = self._snapshot_waiting, []
             for future in waiting:

@@ -45,7 +45,7 @@ class Replication(Election):
             notice = {"type": "pre_vote_reply", "term": self.raftCurrentTerm, "id": 0, "granted": False}
             self._raft_transport.send(node, notice)
             return
-        self._leader_contact_at = now_s()
+        self._leader_contact_at = self.leader_heard_at = now_s()
         self._failures = 0
         self._last_round = message["round"]
         leader_commit = message["commit_index"]

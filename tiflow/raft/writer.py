@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from tiflow.metrics import Histogram
 from tiflow.raft.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
 from tiflow.raft.journal import JournalFile, Op
 
@@ -37,6 +38,7 @@ class JournalWriter:
         if guard is not None:
             file.on_no_space = self._wait_for_space
         self.quick = False  #: whether the last write took less than WAIT_S
+        self.write_seconds = Histogram()
         self._measured_at = float("-inf")
         self._position = 0  # of the last batch on disk
         self._waiter: queue.SimpleQueue[None] | None = None  # wakes the event loop while `wait` blocks
@@ -88,7 +90,9 @@ class JournalWriter:
                 if not (self._stopping.is_set() and is_no_space(error)):
                     self._failed(error)
                 return
-            self.quick = time.monotonic() - began < WAIT_S
+            took_s = time.monotonic() - began
+            self.quick = took_s < WAIT_S
+            self.write_seconds.observe(took_s)
             self._report_durable(position)
             if stopping:
                 return

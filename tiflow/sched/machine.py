@@ -121,12 +121,14 @@ class Machine:
         state: Read-only. Do not store a reference to it, because `restore` replaces it.
         on_archived: Receives each change to the archive of the masters, with its number.
         on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
+        before_commit: Receives the changes of each accepted command before they are written. It must only read.
     """
 
     def __init__(self) -> None:
         self.state = State()
         self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
         self.on_changed: Callable[[int], None] = lambda uid: None
+        self.before_commit: Callable[[Draft, AnyCommand], None] = lambda draft, command: None
 
     def apply(self, entry: bytes) -> list[Reply]:
         """Apply one log entry. Return one reply per command; errors are replies, too.
@@ -161,7 +163,6 @@ class Machine:
         except (MsgspecError, ValueError, TypeError) as error:
             raise UnreadableEntry(f"this snapshot is damaged or needs a newer tiflow: {error}") from error
         _check_known(state.format)
-        state.counters = self.state.counters
         self.state = state
 
     def digest(self) -> str:
@@ -212,6 +213,7 @@ def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
             clear_newer_fields(record, state.format)
     for number, change in enumerate(draft.archived, state.archived + 1):
         machine.on_archived(number, change)
+    machine.before_commit(draft, command)
     state.commit(draft)
     state.digest = next_digest(state, draft)
     for uid in draft.changed_jobs():

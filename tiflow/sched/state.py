@@ -161,8 +161,6 @@ class State(Tables):
         self.groups[key] = group
         if old is None:
             self._index_group(key, group)
-        else:
-            self.counters.count(old, group)
         self._update_usage(group, old)
         self._update_queue(group)
 

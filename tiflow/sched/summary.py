@@ -5,7 +5,7 @@ from itertools import chain
 
 from msgspec import Struct
 
-from tiflow.sched.model import Group, JobState
+from tiflow.sched.model import JobState
 
 
 class Summary(Struct):
@@ -37,23 +37,3 @@ class Summary(Struct):
         else:
             self.states[uid] = name = state.value  # the garbage collector skips a dict of plain strings
             insort(self.uids.setdefault(name, []), uid)
-
-
-class TaskCounters(Struct):
-    """Counts what this process has applied, for metrics. No value ever falls. It is not a part of the state."""
-
-    succeeded: int = 0
-    failed: int = 0
-    canceled: int = 0
-    skipped: int = 0
-    cpu_us: int = 0
-    memory_peak_bytes: int = 0
-
-    def count(self, old: Group, new: Group) -> None:
-        """Count the tasks that have ended between two versions of a group."""
-        self.succeeded += max(0, new.succeeded - old.succeeded)
-        self.failed += max(0, new.failed - old.failed)
-        self.canceled += max(0, new.canceled - old.canceled)
-        self.skipped += max(0, new.skipped - old.skipped)
-        self.cpu_us += max(0, new.cpu_us - old.cpu_us)
-        self.memory_peak_bytes = max(self.memory_peak_bytes, new.memory_bytes)

@@ -38,7 +38,7 @@ from tiflow.sched.model import (
     group_spec,
 )
 from tiflow.sched.result_table import ResultTable
-from tiflow.sched.summary import Summary, TaskCounters
+from tiflow.sched.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
 
 GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
@@ -120,7 +120,6 @@ class Tables:
         self.submissions_from_ms: Millis = 0
         self.archived_jobs = ArchivedJobs()
         self.unarchiving: tuple[UnarchiveJob, ...] = ()
-        self.counters = TaskCounters()
         self.persisted = 0
         self.storage = Storage()
         self.archived = 0

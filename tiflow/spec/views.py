@@ -423,17 +423,17 @@ class HoldInfo(Struct, frozen=True):
 
 
 class ClusterInfo(Struct, frozen=True):
-    """An overview of the cluster."""
+    """An overview of the cluster. Without a leader, only `masters` is known, and the numbers are None."""
 
     cluster_id: str = ""  #: unique id of the cluster
-    revision: int = 0  #: revision of the replicated state
-    format: int = 0  #: format version of the log, which all masters support
+    revision: int | None = None  #: revision of the replicated state
+    format: int | None = None  #: format version of the log, which all masters support
     masters: tuple[MasterInfo, ...] = ()  #: all masters
-    executors: dict[str, int] = {}  #: number of executors in each state
-    jobs: dict[str, int] = {}  #: number of jobs in each state, with archived ones
+    executors: dict[str, int] | None = None  #: number of executors in each state
+    jobs: dict[str, int] | None = None  #: number of jobs in each state, with archived ones
     hold: HoldInfo | None = None  #: the current hold
-    pruned: int = 0  #: how often a job was moved to the archive
-    archived: int = 0  #: how many of `jobs` are in the archive
+    pruned: int | None = None  #: how often a job was moved to the archive
+    archived: int | None = None  #: how many of `jobs` are in the archive
     metadata: MetadataInfo = MetadataInfo()  #: state of the metadata database
     upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any
 

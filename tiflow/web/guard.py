@@ -16,7 +16,7 @@ from tiflow.rpc.tls import Tls
 from tiflow.web.errors import NotJson, error_response
 
 #: for probes and Prometheus, which use any name and have no certificate
-OPEN_PATHS = ("/healthz", "/readyz", "/metrics")
+OPEN_PATHS = ("/healthz", "/readyz", "/metrics", "/metrics/jobs")
 COMMON_NAME = "common_name"  #: key in the state of a connection that has a verified client certificate
 #: `sandbox` gives a page of a job master an origin of its own, so that it cannot call the API as its reader
 _ADDED_HEADERS = (

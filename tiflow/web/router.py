@@ -5,6 +5,7 @@ from functools import partial
 
 from msgspec import json
 from starlette import routing
+from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -14,6 +15,12 @@ from tiflow.web.errors import WrongMethod, error_response
 from tiflow.web.members import METHODS, MemberRoutes
 from tiflow.web.route import Master, Position, Route
 from tiflow.web.routes import PREFIX, ROUTES
+
+
+def application(routes: list[routing.Route]) -> Starlette:
+    app = Starlette(routes=routes, exception_handlers={404: _no_route, 405: _no_route})
+    app.router.redirect_slashes = False  # behind a proxy, the address would be wrong
+    return app
 
 
 def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Position]) -> list[routing.Route]:
@@ -36,7 +43,7 @@ def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Pos
     return [*routes, routing.Route("/openapi.json", document)]
 
 
-async def no_route(request: Request, error: Exception) -> Response:
+async def _no_route(request: Request, error: Exception) -> Response:
     """Handle the errors 404 and 405 of Starlette."""
     if allowed := (getattr(error, "headers", None) or {}).get("Allow"):
         return _wrong_method(request, allowed)

@@ -13,7 +13,9 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
+from tiflow.errors import FailedPrecondition
 from tiflow.rpc.tls import Tls
+from tiflow.values import parse_address
 from tiflow.web.guard import COMMON_NAME
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
@@ -172,6 +174,30 @@ class _ParserFlow(FlowControl):
     def resume_reading(self) -> None:
         self.read_paused = False
         self._resumed.set()
+
+
+def in_use(address: str, option: str) -> str:
+    return f"{option} = {address}: is in use by another process; stop it, or use another port"
+
+
+def listen(address: str, option: str) -> socket.socket:
+    """Return a listening socket. Raises FailedPrecondition, which names the option."""
+    host, port = parse_address(address, option)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.socket(family, socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.bind((host, port))
+    except OSError as error:
+        listener.close()
+        if error.errno == 98:
+            raise FailedPrecondition(in_use(address, option)) from None
+        raise FailedPrecondition(
+            f"{option} = {address}: cannot be bound ({error.strerror}); use an address of this machine"
+        ) from None
+    listener.listen(socket.SOMAXCONN)
+    listener.setblocking(False)
+    return listener
 
 
 async def _cancel(*tasks: asyncio.Task[None]) -> None:

@@ -6,7 +6,10 @@ name: tiflow
 services:
   prometheus:
     image: ${TIFLOW_PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
-    volumes: ["./monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro", "prometheus:/prometheus"]
+    volumes:
+      - ./monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ../monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+      - prometheus:/prometheus
     ports: ["127.0.0.1:9090:9090"]
     restart: unless-stopped
   grafana:
@@ -18,7 +21,7 @@ services:
     volumes:
       - ./monitoring/datasources.yml:/etc/grafana/provisioning/datasources/tiflow.yml:ro
       - ./monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/tiflow.yml:ro
-      - ./monitoring/tiflow.json:/var/lib/grafana/dashboards/tiflow.json:ro
+      - ../monitoring/dashboard.json:/var/lib/grafana/dashboards/tiflow.json:ro
     ports: ["127.0.0.1:3000:3000"]
     depends_on: [prometheus]
     restart: unless-stopped

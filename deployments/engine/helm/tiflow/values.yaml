@@ -97,6 +97,20 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
+  # Also serve and scrape the metrics of each executor, on port 10251.
+  executors: false
+
+# The alerts of docs/monitoring.md. They select the metrics by the labels that serviceMonitor sets.
+prometheusRule:
+  enabled: false
+  labels: {}
+  # Address of your copy of docs/runbooks.md, for the links in alerts.
+  runbookUrl: docs/runbooks.md
+
+# A ConfigMap with the dashboard. The sidecar of Grafana finds it by these labels.
+grafanaDashboard:
+  enabled: false
+  labels: {grafana_dashboard: "1"}
 
 # A Job that runs `fake` jobs and fails if one of them counts wrong. Disturb the cluster while it runs: delete pods,
 # drain nodes, pause MySQL. The Job itself does not disturb anything.

@@ -86,6 +86,9 @@ spec:
             {{- with .Values.executor.taskUser }}
             - --sandbox-user={{ . }}
             {{- end }}
+            {{- if .Values.serviceMonitor.executors }}
+            - --http-addr=0.0.0.0:10251
+            {{- end }}
             - --log-level={{ .Values.executor.logLevel }}
           env:
             - name: POD_NAME
@@ -94,6 +97,9 @@ spec:
             - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
           ports:
             - {name: grpc, containerPort: 10241, protocol: TCP}
+            {{- if .Values.serviceMonitor.executors }}
+            - {name: http, containerPort: 10251, protocol: TCP}
+            {{- end }}
           livenessProbe:
             tcpSocket: {port: grpc}
             periodSeconds: 10

@@ -2,7 +2,7 @@
 # Allow connections to masters and executors from this release and from clients.
 {{- $own := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "tiflow" "app.kubernetes.io/instance" .Release.Name)) }}
 {{- $from := prepend .Values.networkPolicy.clients $own }}
-{{- range $component, $ports := dict "server-master" (list 10240 10242 10250) "executor" (list 10241) }}
+{{- range $component, $ports := dict "server-master" (list 10240 10242 10250) "executor" (list 10241 10251) }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -13,11 +13,36 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name }}
       tiflow.io/metrics: "true"
   endpoints:
+    {{- range $path, $suffix := dict "/metrics" "" "/metrics/jobs" "-jobs" }}
     - port: http
-      path: /metrics
+      path: {{ $path }}
+      interval: {{ $.Values.serviceMonitor.interval }}
+      relabelings:
+        - {targetLabel: job, replacement: {{ include "tiflow.masters" $ }}{{ $suffix }}}
+      {{- if $.Values.tls.enabled }}
+      scheme: https
+      tlsConfig: {insecureSkipVerify: true}
+      {{- end }}
+    {{- end }}
+{{- if .Values.serviceMonitor.executors }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ include "tiflow.executors" . }}
+  labels: {{- include "tiflow.labels" . | nindent 4 }}
+    {{- with .Values.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels: {{- include "tiflow.selector" (list . "executor") | nindent 6 }}
+  podMetricsEndpoints:
+    - port: http
       interval: {{ .Values.serviceMonitor.interval }}
       {{- if .Values.tls.enabled }}
       scheme: https
       tlsConfig: {insecureSkipVerify: true}
       {{- end }}
+{{- end }}
 {{- end }}

@@ -1,0 +1,122 @@
+# Alerts for one cluster, whose masters are the targets of the Prometheus job "tiflow"; see docs/monitoring.md.
+# deployments/engine/monitoring and helm/tiflow/files have the same file.
+groups:
+  - name: tiflow
+    rules:
+      - alert: TiflowNoLeader
+        expr: |
+          max(tiflow_raft_is_leader{job="tiflow"}) == 0 or absent(tiflow_raft_is_leader{job="tiflow"})
+        for: 30s
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "The cluster has no leader."
+          runbook_url: docs/runbooks.md#tiflownoleader
+      - alert: TiflowMasterDown
+        expr: |
+          up{job="tiflow"} == 0 or max by (peer) (tiflow_raft_peer_up{job="tiflow"}) == 0
+        for: 2m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "Master {{ or $labels.peer $labels.instance }} does not answer."
+          runbook_url: docs/runbooks.md#tiflowmasterdown
+      - alert: TiflowMasterDown
+        expr: |
+          min(tiflow_raft_peer_up{job="tiflow"}) == 0
+          and sum(tiflow_raft_peer_up{job="tiflow"}) <= max(tiflow_raft_members{job="tiflow"}) / 2
+        for: 2m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "A master is down, and the loss of one more would stop the cluster."
+          runbook_url: docs/runbooks.md#tiflowmasterdown
+      - alert: TiflowLeaderChanges
+        # not > 3, because increase() extrapolates: three changes are about 3.1
+        expr: |
+          max(increase(tiflow_raft_leader_changes_total{job="tiflow"}[15m])) >= 4
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "The leader has changed more than three times in 15 minutes."
+          runbook_url: docs/runbooks.md#tiflowleaderchanges
+      - alert: TiflowDiskLow
+        expr: |
+          tiflow_raft_disk_free_bytes{job="tiflow"} < 1.5 * tiflow_raft_disk_reserve_bytes{job="tiflow"}
+          or (
+            predict_linear(tiflow_raft_disk_free_bytes{job="tiflow"}[1h], 4 * 3600)
+              < tiflow_raft_disk_reserve_bytes{job="tiflow"}
+            and tiflow_raft_disk_free_bytes{job="tiflow"} offset 30m
+          )
+        for: 5m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "The disk of master {{ $labels.instance }} is nearly full, or will be within 4 hours."
+          runbook_url: docs/runbooks.md#tiflowdisklow
+      - alert: TiflowSlowDisk
+        expr: |
+          histogram_quantile(0.99, rate(tiflow_raft_fsync_seconds_bucket{job="tiflow"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "Writes of master {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)."
+          runbook_url: docs/runbooks.md#tiflowslowdisk
+      - alert: TiflowFollowerLag
+        expr: |
+          max by (peer) (tiflow_raft_peer_lag_entries{job="tiflow"}) > 10000
+        for: 5m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "Master {{ $labels.peer }} is {{ $value }} entries behind the leader."
+          runbook_url: docs/runbooks.md#tiflowfollowerlag
+      - alert: TiflowLoopLag
+        expr: |
+          histogram_quantile(0.99, rate(tiflow_loop_lag_seconds_bucket{job="tiflow"}[4m]))
+            > tiflow_raft_election_timeout_seconds{job="tiflow"} / 2
+        for: 5m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "Master {{ $labels.instance }} pauses for {{ $value | humanizeDuration }} (p99)."
+          runbook_url: docs/runbooks.md#tiflowlooplag
+      - alert: TiflowExecutorsLost
+        expr: |
+          max(sum without (state) (tiflow_executors{job="tiflow", state!="gone"}))
+            < 0.8 * max(sum without (state) (tiflow_executors{job="tiflow", state!="gone"} offset 1h))
+        for: 2m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "More than 20 % of the executors of an hour ago are gone; {{ $value }} are left."
+          runbook_url: docs/runbooks.md#tiflowexecutorslost
+      - alert: TiflowNothingPlaced
+        expr: |
+          max(tiflow_jobs_queued{job="tiflow"}) > 0
+          and sum(tiflow_slots{job="tiflow", state=~"free|unavailable"}) > 0
+          and sum(rate(tiflow_tasks_placed_total{job="tiflow"}[2m])) == 0
+          and sum(rate(tiflow_placement_refusals_total{job="tiflow", filter=~"connected|selector|capacity|none"}[2m])) > 0
+        for: 5m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "Tasks wait and slots are unused, but nothing is placed."
+          runbook_url: docs/runbooks.md#tiflownothingplaced
+      - alert: TiflowTasksFailing
+        expr: |
+          sum(increase(tiflow_task_attempts_total{job="tiflow", outcome="failed"}[10m]))
+            / (sum(increase(tiflow_task_attempts_total{job="tiflow", outcome=~"succeeded|failed"}[10m])) >= 100)
+            > 0.1
+        for: 10m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the attempts of tasks fail."
+          runbook_url: docs/runbooks.md#tiflowtasksfailing
+      - alert: TiflowScheduleLate
+        expr: |
+          max(tiflow_schedule_late_seconds{job="tiflow"}) > 120
+        for: 2m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "A schedule is {{ $value | humanizeDuration }} late."
+          runbook_url: docs/runbooks.md#tiflowschedulelate
+      - alert: TiflowMetadataBehind
+        expr: |
+          max(tiflow_metadata_available{job="tiflow"}) == 0 or max(tiflow_metadata_lag_revisions{job="tiflow"}) > 10000
+        for: 15m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "The metadata database is down or far behind."
+          runbook_url: docs/runbooks.md#tiflowmetadatabehind

@@ -1,0 +1,1 @@
+"""The readiness and the metrics of a master; see docs/monitoring.md."""

@@ -1,0 +1,78 @@
+"""The metrics that are read from Raft and from the state at each scrape. None of them visits jobs."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from tiflow.master.session import Session
+from tiflow.master.views import executor_state
+from tiflow.metrics import Page
+from tiflow.raft.node import RaftNode
+from tiflow.sched.model import JobState
+from tiflow.sched.state import State
+
+
+def write_raft(page: Page, raft: RaftNode) -> None:
+    node, config = raft.status(), raft.config
+
+    def is_recent(contact_ms: int | None) -> bool:
+        return contact_ms is not None and contact_ms <= raft.election_timeout_s * 1_000
+
+    has_leader = node.leader is not None and is_recent(node.leader_contact_ms)
+    for name, text, value in (
+        ("term", "Current term", node.term),
+        ("is_leader", "1 on the leader", node.role == "leader"),
+        ("has_leader", "1 if there was contact with a leader within the election timeout", has_leader),
+        ("members", "Configured masters", len(config.members)),
+        ("election_timeout_seconds", "raft.election-timeout-min", config.election_timeout_ms[0] / 1_000),
+        ("commit_index", "Commit index", node.commit_index),
+        ("applied_index", "Applied index", node.applied_index),
+        ("log_bytes", "Size of the log on disk", node.log_bytes),
+        ("snapshot_age_seconds", "Age of the newest snapshot", node.snapshot_age_s),
+        ("disk_free_bytes", "Free disk space for the log", node.disk.free_bytes),
+        ("disk_reserve_bytes", "Free disk space below which new work is refused", node.disk.reserve_bytes),
+    ):
+        if value is not None:
+            page.gauge(f"tiflow_raft_{name}", text, value)
+    page.counter("tiflow_raft_leader_changes_total", "New leaders after the first one", raft.leader_changes)
+    page.histogram("tiflow_raft_commit_seconds", "Time from proposed to applied", raft.commit_seconds)
+    page.histogram("tiflow_raft_fsync_seconds", "Time to write and sync a batch of the log", raft.fsync_seconds)
+    lags = {peer.name: peer.lag for peer in node.peers}
+    page.gauge("tiflow_raft_peer_lag_entries", "Entries that a follower has not acknowledged", lags, "peer")
+    up = {peer.name: peer.connected and is_recent(peer.last_contact_ms) for peer in node.peers}
+    page.gauge("tiflow_raft_peer_up", "1 if a follower has answered within the election timeout", up, "peer")
+
+
+def write_jobs(page: Page, state: State, wall_ms: int) -> None:
+    jobs = {name.value: 0 for name in JobState} | state.job_counts()
+    page.gauge("tiflow_jobs", "Jobs, including archived ones", jobs, "state")
+    page.gauge("tiflow_jobs_archived", "Jobs in the archive", sum(state.archived_jobs.counts.values()))
+    page.gauge("tiflow_jobs_queued", "Jobs with waiting tasks that are neither paused nor held", len(state.waiting))
+    page.gauge("tiflow_spec_bytes", "Size of the specs of all jobs, pools and schedules", state.spec_bytes)
+    late_ms = max(0, wall_ms - state.fires[0][0]) if state.fires else 0
+    page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
+
+
+def write_executors(page: Page, state: State, sessions: Mapping[str, Session]) -> None:
+    executors = {"alive": 0, "draining": 0, "drained": 0, "gone": len(state.dead)}
+    slots = {"free": 0, "used": 0, "drained": 0, "unavailable": 0}
+    for uid in state.names.values():
+        executor, session = state.executors[uid], sessions.get(uid)
+        name = executor_state(state, executor, session)
+        executors[name] += 1
+        used = min(state.active(uid), executor.slots)  # the other tasks are in its backlog
+        slots["used"] += used
+        if used < executor.slots:
+            rest = "drained" if name != "alive" else "free" if session and session.takes_tasks else "unavailable"
+            slots[rest] += executor.slots - used
+    page.gauge("tiflow_executors", "Executors", executors, "state")
+    page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
+
+
+def write_metadata(page: Page, status: Mapping[str, Any]) -> None:
+    """`status` has the fields of `MetadataInfo`, which only the leader knows."""
+    if "behind" in status:
+        page.gauge("tiflow_metadata_available", "1 if the metadata database answers", status["state"] == "available")
+        page.gauge("tiflow_metadata_lag_revisions", "Revisions that the database lacks", status["behind"])
+    if status.get("backup_at_ms") or status.get("backup_error"):
+        at_s = status["backup_at_ms"] / 1_000
+        page.gauge("tiflow_backup_timestamp_seconds", "Time of the newest scheduled backup", at_s)

@@ -1,0 +1,75 @@
+"""The metrics by project, with a limited number of series.
+
+Prometheus' `increase()` misses the first value of a new series. So a project gets its label only during a scrape,
+which shows its counters at 0; until then it counts as "other". Counts never move between labels.
+"""
+
+from heapq import nlargest
+from typing import Final
+
+from tiflow.metrics import DURATION_S, Histogram, Page
+from tiflow.sched.model import JOB_TERMINAL
+from tiflow.sched.state import State
+from tiflow.spec.model import DEFAULT_PROJECT
+
+OTHER: Final = "other"
+LABELS_MAX: Final = 50
+IDLE_MS: Final = 3_600_000  #: after this time without jobs, another project may take the label
+OUTCOMES: Final = ("succeeded", "failed", "canceled", "skipped")
+
+
+class ProjectCounts:
+    def __init__(self, active_at_ms: int = 0) -> None:
+        self.tasks = dict.fromkeys(OUTCOMES, 0)
+        self.jobs = dict.fromkeys(sorted(state.value for state in JOB_TERMINAL), 0)
+        self.wait = Histogram(DURATION_S)
+        self.active_at_ms = active_at_ms  #: log time
+
+
+class ProjectMetrics:
+    def __init__(self) -> None:
+        self._other = ProjectCounts()
+        self._labeled = {DEFAULT_PROJECT: ProjectCounts()}
+        self._unlabeled: dict[str, None] = {}  #: projects that were counted as "other" since the last scrape
+
+    def of(self, project: str, now_ms: int) -> ProjectCounts:
+        """Return the counters for the events of a project."""
+        counts = self._labeled.get(project)
+        if counts is None:
+            if len(self._unlabeled) < LABELS_MAX:
+                self._unlabeled[project] = None
+            return self._other
+        counts.active_at_ms = now_ms
+        return counts
+
+    def _assign_labels(self, state: State) -> None:
+        labeled, before_ms = self._labeled, state.now_ms - IDLE_MS
+        idle = [name for name, one in labeled.items() if one.active_at_ms < before_ms and name not in state.usage]
+        sizes = dict.fromkeys(self._unlabeled, 0)
+        self._unlabeled = {}
+        if len(labeled) < LABELS_MAX and len(state.projects) < LABELS_MAX:  # all fit, so they need not be active
+            sizes |= dict.fromkeys(state.projects, 0)
+        sizes |= {name: usage.waiting + usage.running for name, usage in state.usage.items()}
+        candidates = [name for name in sizes if name not in labeled and name != OTHER]
+        for name in nlargest(LABELS_MAX - len(labeled) + len(idle), candidates, key=sizes.__getitem__):
+            if len(labeled) >= LABELS_MAX:
+                del labeled[idle.pop()]
+            labeled[name] = ProjectCounts(state.now_ms)
+
+    def write_counters(self, page: Page, state: State) -> None:
+        self._assign_labels(state)
+        projects = (self._labeled | {OTHER: self._other}).items()
+        jobs = {(end, name): count for name, one in projects for end, count in one.jobs.items()}
+        page.counter("tiflow_jobs_ended_total", "Jobs that have ended", jobs, "state", "project")
+        tasks = {(end, name): count for name, one in projects for end, count in one.tasks.items()}
+        page.counter("tiflow_tasks_ended_total", "Tasks that have ended", tasks, "outcome", "project")
+        waits = {name: one.wait for name, one in projects}
+        page.histogram("tiflow_task_wait_seconds", "Time from ready to placed", waits, "project")
+
+    def write_gauges(self, page: Page, state: State) -> None:
+        waiting = {name: state.usage_of(name).waiting for name in self._labeled}
+        waiting[OTHER] = sum(one.waiting for one in state.usage.values()) - sum(waiting.values())
+        page.gauge("tiflow_tasks_waiting", "Tasks that are not placed yet", waiting, "project")
+        running = {name: state.usage_of(name).running for name in self._labeled}
+        running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
+        page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")

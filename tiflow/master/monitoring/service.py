@@ -1,0 +1,152 @@
+"""Answers /readyz, /metrics and /metrics/jobs of a master."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable
+from heapq import nlargest
+from itertools import chain, starmap
+from typing import Any, Final
+
+import structlog
+from starlette.routing import Route
+
+from tiflow import __version__
+from tiflow.errors import NotLeader
+from tiflow.log import dropped_lines
+from tiflow.master.cluster import CLOCKS_SHOWN_MAX
+from tiflow.master.leader import Leader
+from tiflow.master.monitoring import gauges, refusals
+from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.placing import PLAN_SECONDS
+from tiflow.master.server import ServerCounts
+from tiflow.master.service import Service
+from tiflow.master.slices import in_slices
+from tiflow.metrics import Page, ProcessMetrics, header, label_pair
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.commands import FORMAT
+from tiflow.sched.machine import Machine
+from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
+
+READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a ready master has not applied yet
+
+log = structlog.get_logger()
+
+
+class Monitoring:
+    """`metadata` returns the fields of `MetadataInfo`, `differs` whether the states of the masters differ, and
+    `clocks_ms` the offsets of the other masters."""
+
+    def __init__(
+        self,
+        raft: RaftNode,
+        machine: Machine,
+        service: Service,
+        *,
+        metadata: Callable[[], dict[str, Any]],
+        differs: Callable[[], bool],
+        clocks_ms: Callable[[], dict[str, int]],
+    ) -> None:
+        self._raft = raft
+        self._machine = machine
+        self._service = service
+        self._metadata = metadata
+        self._differs = differs
+        self._clocks_ms = clocks_ms
+        self.http = HttpMetrics()
+        self.grpc = ServerCounts()
+        self._process = ProcessMetrics()
+        self._refusals = Counter(dict.fromkeys(refusals.FILTERS, 0))
+        self._work = WorkMetrics(lambda: raft.is_leader)
+        machine.before_commit = self._work.count
+
+    def routes(self) -> list[Route]:
+        return [
+            *health_routes(self.readiness),
+            metrics_route("/metrics", self.scrape),
+            metrics_route("/metrics/jobs", lambda: member_metrics(self._service.samples())),
+        ]
+
+    async def run(self) -> None:
+        """Take samples until canceled."""
+        await asyncio.gather(self._process.measure_lag(), self._sample_refusals())
+
+    async def _sample_refusals(self) -> None:
+        while True:
+            await asyncio.sleep(refusals.INTERVAL_S)
+            if (leader := self._leader()) is None:
+                continue
+            try:
+                if name := await refusals.sample_refusal(self._machine.state, leader.placing):
+                    self._refusals[name] += 1
+            except Exception:  # a job that cannot be explained must not stop the master
+                log.exception("metrics_failed", throttle="metrics")
+
+    def _leader(self) -> Leader | None:
+        try:
+            return self._service.leader
+        except NotLeader:
+            return None
+
+    def readiness(self) -> dict[str, Any]:
+        """A master is ready if it knows a leader and has caught up."""
+        node, metadata, problem = self._raft.status(), self._metadata(), ""
+        if node.leader is None:
+            problem = f"no leader is known ({node.role}, term {node.term})"
+        elif metadata.get("state") == "restoring":
+            problem = "restoring jobs from the metadata database"
+        elif node.commit_index - node.applied_index > READY_LAG_MAX:
+            problem = f"applied {node.applied_index} of {node.commit_index} entries"
+        return {
+            "ready": not problem,
+            "reason": problem or f"{node.role} in term {node.term}",
+            "name": node.name,
+            "role": node.role,
+            "term": node.term,
+            "leader": node.leader,
+            "metadata": metadata,
+        }
+
+    async def scrape(self) -> str:
+        page, state, leader = Page(), self._machine.state, self._leader()
+        release = {(__version__, str(FORMAT)): 1}
+        page.gauge("tiflow_build_info", "The release and its newest log format", release, "version", "format")
+        page.gauge("tiflow_revision", "Commands applied", state.revision)
+        page.gauge("tiflow_format", "Format of the log; rises when an upgrade is finalized", state.format)
+        page.gauge("tiflow_state_differs", "1 if the state differs from that of other masters", self._differs())
+        page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
+        gauges.write_raft(page, self._raft)
+        gauges.write_metadata(page, self._metadata())
+        self._work.write(page, state)
+        page.histogram("tiflow_placement_cycle_seconds", "Time to compute a plan", PLAN_SECONDS)
+        page.counter("tiflow_placement_refusals_total", "Samples of why a job waits", self._refusals, "filter")
+        if leader is not None:  # the state of a follower may have any age
+            self._work.projects.write_gauges(page, state)
+            gauges.write_jobs(page, state, leader.wall_ms())
+            gauges.write_executors(page, state, leader.sessions)
+            page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.lease_age_s())
+        self._write_clocks(page, leader)
+        page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
+        page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
+        self.http.write(page)
+        self._process.write(page)
+        return str(page)
+
+    def _write_clocks(self, page: Page, leader: Leader | None) -> None:
+        offsets = {("master", name): offset_ms / 1_000 for name, offset_ms in self._clocks_ms().items()}
+        sessions = leader.sessions.values() if leader is not None else ()
+        for session in nlargest(CLOCKS_SHOWN_MAX, sessions, key=lambda one: abs(one.clock_offset_ms)):
+            offsets["executor", session.name] = session.clock_offset_ms / 1_000
+        page.gauge("tiflow_clock_offset_seconds", "How far another clock is ahead", offsets, "kind", "peer")
+
+
+async def member_metrics(samples: Iterable[tuple[str, str, pb.Sample]]) -> str:
+    """Format the metrics that job masters and workers report, given with their job and their name."""
+    families: dict[str, list[str]] = {}
+    async for job, worker, sample in in_slices(samples):
+        name = f"tiflow_job_{sample.name}{'_total' if sample.kind == 'counter' else ''}"
+        if name not in families:
+            families[name] = [header(sample.kind or "gauge", name, "Of a job master or worker")]
+        labels = sorted({**sample.labels, "job": job, "worker": worker}.items())
+        families[name].append(f"{name}{{{','.join(starmap(label_pair, labels))}}} {sample.value}\n")
+    return "".join(chain.from_iterable(families.values()))
