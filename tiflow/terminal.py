@@ -18,3 +18,13 @@ def escape(text: str, keep: str = "") -> str:
         return char if char in keep else _SHORT.get(char) or f"\\u{ord(char):04x}"
 
     return _UNSAFE.sub(replace, text)
+
+
+def size(number: int) -> str:
+    """Format a number of bytes: `512 B`, `1.5 MiB`."""
+    value = float(number)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.3g} {unit}" if value < 1000 else f"{value:.0f} {unit}"
+        value /= 1024
+    return f"{value:.3g} TiB"

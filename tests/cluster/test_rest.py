@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.harness import Cluster, eventually
+from tests.ports import free_ports
 from tiflow.web.routes import PREFIX, ROUTES
 
 WAITS = {"argv": ["true"], "selectors": ["nowhere"]}
@@ -36,7 +37,7 @@ class Http:
             answer = json.load(response)
         finally:
             connection.close()
-        assert response.status == 200 or answer.keys() == {"code", "message", "details"}
+        assert response.status == 200 or answer.keys() == {"code", "message", "details", "request_id"}
         assert response.status != 503 or response.headers["retry-after"]
         assert "sandbox" in response.headers["content-security-policy"]
         return response.status, answer
@@ -181,13 +182,16 @@ def test_other_sites_can_use_no_route(http: Http):
 
 
 def test_with_certificates_every_route_needs_one(new_cluster):
-    cluster = new_cluster(masters=1, executors=0, tls=True)
+    second = f"127.0.0.1:{free_ports(1)[0]}"
+    cluster = new_cluster(masters=1, executors=0, tls=True, master_config={"http": {"metrics-addr": second}})
     anonymous = Http(cluster.http_addresses["m1"], ssl.create_default_context(cafile=cluster.tls.ca_path))
     ops = Http(cluster.http_addresses["m1"], cluster.tls.context(server_side=False))
 
     assert {anonymous.send(*request)[0] for request in [*EACH, ("GET", "jobs/j/workers")]} == {401}
     assert anonymous("GET", "/readyz")["ready"]
     assert ops("GET", f"jobs/{ops('POST', 'jobs', WAITS)['id']}/events")["events"][0]["by"] == "ops"
+    ops.address = second
+    assert [ops.send("GET", path)[0] for path in ("/readyz", "jobs")] == [200, 404]
 
 
 def test_every_route_answers_while_masters_are_dead(new_cluster):
@@ -212,7 +216,8 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     eventually(lambda: statuses() == healthy, within_s=20)
     cluster.kill(follower)
     answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
-    assert answered == {"masters", "raft/snapshot"}
+    assert answered == {"masters", "raft", "raft/snapshot", "whoami"}
+    assert "no quorum" in http("GET", "raft")["trouble"]
     assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]
     assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
     for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import echo, print_fields, print_json, size
+from tiflow.cli.common import echo, print_fields, print_json
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup

@@ -8,7 +8,7 @@ import click
 
 from tiflow.cli.backup import restore, save, verify
 from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
-from tiflow.cli.raft import diagnose
+from tiflow.spec.health import diagnose
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ClusterInfo, HoldInfo

@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, size, span
+from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, span
 from tiflow.startup import importing
+from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client

@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.backup import backup, restore
-from tiflow.cli.common import client_options, connect, echo, print_json, print_table, size, span
+from tiflow.cli.common import client_options, connect, echo, print_json, print_table, span
 from tiflow.cli.raft_log import log
 from tiflow.clock import OFFSET_MS_MAX, show_offset
+from tiflow.spec.health import diagnose, disk_shortage
+from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -113,38 +115,6 @@ HEADERS = (
 )
 
 
-def diagnose(masters: Sequence["MasterInfo"]) -> str:
-    """Return why the cluster cannot schedule, with the remedy; "" if it can."""
-    majority = len(masters) // 2 + 1
-    reachable = [master for master in masters if master.reachable]
-    if len(reachable) < majority:
-        down = [master.name or master.address for master in masters if not master.reachable]
-        return (
-            f"no quorum: {len(reachable)} of {len(masters)} masters respond, {majority} are needed; "
-            f"start {majority - len(reachable)} of {', '.join(down)}"
-        )
-    newest = max(master.term for master in reachable)
-    leaders = [master for master in reachable if master.role == "leader" and master.term == newest]
-    learners = [master.name or master.address for master in reachable if master.learner]
-    if not leaders and len(reachable) - len(learners) < majority:
-        return (
-            f"no leader: {', '.join(learners)} lost its data and cannot vote until it has caught up; start the "
-            "masters that are down, or restore the cluster from a backup"
-        )
-    if not leaders:
-        return "no leader: an election is in progress; retry in a second"
-    if leaders[0].restoring:
-        return f"the leader {leaders[0].name} first restores jobs from the metadata database; check that it is up"
-    if leaders[0].disk in ("low", "full"):
-        return f"the disk of the leader {leaders[0].name} is {_short(leaders[0])}; free space: it accepts no new work"
-    differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
-    return "; ".join(differs)
-
-
-def _short(master: "MasterInfo") -> str:
-    return f"{master.disk}: {size(master.disk_free_bytes)} free, {size(master.disk_reserve_bytes)} needed"
-
-
 def _leader(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
     return max((one for one in masters if one.role == "leader"), key=lambda one: one.term, default=None)
 
@@ -193,7 +163,7 @@ def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
                 *followed[:2],
                 size(master.log_bytes),
                 "-" if age_s is None else f"{master.snapshot_index}, {span(age_s)} ago",
-                f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else _short(master),
+                f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else disk_shortage(master),
                 followed[2],
                 "-" if offset_ms is None else ("-" if offset_ms < 0 else "+") + span(abs(offset_ms) / 1_000),
             )

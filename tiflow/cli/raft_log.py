@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import echo, print_fields, print_json, print_table, size
+from tiflow.cli.common import echo, print_fields, print_json, print_table
+from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.raft.inspect import LogRecord, Summary

@@ -133,6 +133,7 @@ class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     #: host names by which clients may call the REST API, besides localhost and those of the masters
     allowed_hosts: tuple[str, ...] = ()
+    metrics_addr: str = ""  #: a second address, with only health and metrics; "": none
 
 
 class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -305,6 +306,8 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     _check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))
+    if config.http.metrics_addr:
+        normal_address(config.http.metrics_addr, where("http.metrics-addr"))
     for host in config.http.allowed_hosts:
         if not re.fullmatch(r"[\w.-]+", host):
             raise InvalidArgument(

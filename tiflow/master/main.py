@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import structlog
 from msgspec.structs import asdict
+from starlette.routing import Route
 
 from tiflow import connections, eventloop
 from tiflow import log as logging_setup
@@ -56,6 +57,7 @@ from tiflow.web.route import Position
 from tiflow.web.router import api_routes, application
 from tiflow.web.server import WebServer, in_use, listen
 
+METRICS_CONNECTIONS_MAX = 32
 STOP_GRACE_S = 2.0
 LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
 
@@ -136,8 +138,12 @@ class _Master:
             log.warning("security_disabled", reason="connections are neither encrypted nor authenticated")
         async with contextlib.AsyncExitStack() as stack:
             # check the ports first, so that errors are reported before the log is opened and an election begins
-            listener = (
-                stack.enter_context(listen(self.config.http_addr, "--http-addr")) if self.config.http_addr else None
+            listener, metrics_listener = (
+                stack.enter_context(listen(address, key)) if address else None
+                for address, key in (
+                    (self.config.http_addr, "--http-addr"),
+                    (self.config.http.metrics_addr, "http.metrics-addr"),
+                )
             )
             _check_port_free(self.config.addr, "--addr")
             await self.raft.check_address()
@@ -147,7 +153,9 @@ class _Master:
             self.upgrade_timer.update()
             self.values.open()
             await stack.enter_async_context(self._serve_grpc(server))
-            web = await stack.enter_async_context(self._serve_web(listener))
+            rest = api_routes(self.api, MemberRoutes(lambda: self.machine.state, self.channels), self._position)
+            await stack.enter_async_context(self._serve_web(metrics_listener, [], METRICS_CONNECTIONS_MAX))
+            web = await stack.enter_async_context(self._serve_web(listener, rest, self.budget.http))
             stack.push_async_callback(self._transfer_leadership)
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.monitoring.run())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
@@ -314,15 +322,16 @@ class _Master:
             await self.channels.close()
 
     @contextlib.asynccontextmanager
-    async def _serve_web(self, listener: socket.socket | None) -> AsyncIterator[str]:
+    async def _serve_web(
+        self, listener: socket.socket | None, rest: list[Route], connections_max: int
+    ) -> AsyncIterator[str]:
         if listener is None:
             yield ""
             return
-        members = MemberRoutes(lambda: self.machine.state, self.channels)
-        app = application([*self.monitoring.routes(), *api_routes(self.api, members, self._position)])
+        app = application([*self.monitoring.routes(), *rest])
         addresses = (self.config.http_addr, *(member.address for member in self.members))
         hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
-        server = WebServer(self.monitoring.http.middleware(Guard(app, hosts, self.tls)), self.tls, self.budget.http)
+        server = WebServer(self.monitoring.http.middleware(Guard(app, hosts, self.tls)), self.tls, connections_max)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
             host, port = listener.getsockname()[:2]

@@ -6,6 +6,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
+from tiflow.spec.health import diagnose
 from tiflow.spec.parse import parse_labels
 from tiflow.spec.views import ProjectInfo
 from tiflow.web.engine import Executor, Master, executor_view, master_view
@@ -33,6 +34,29 @@ class Leader(Struct, frozen=True):
     advertise_addr: str
     name: str
     term: int
+
+
+class Raft(Struct, frozen=True):
+    """`trouble` says why the cluster cannot schedule; it is empty if it can."""
+
+    healthy: bool
+    trouble: str
+    masters: list[Master]
+
+
+class Caller(Struct, frozen=True):
+    name: str
+    role: str
+
+
+async def get_caller(call: Call) -> Caller:
+    return Caller(call.by, "admin")
+
+
+async def get_raft(call: Call) -> Raft:
+    masters = (await list_masters(call)).masters
+    trouble = diagnose(masters)
+    return Raft(not trouble, trouble, masters)
 
 
 async def list_executors(call: Call) -> Executors:

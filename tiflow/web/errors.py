@@ -1,12 +1,14 @@
 """Errors as HTTP responses."""
 
 import re
+from contextvars import ContextVar
 
 from msgspec import Struct, json
 from starlette.responses import Response
 
 from tiflow.errors import InvalidArgument, TiflowError
 
+request_id: ContextVar[str] = ContextVar("request_id", default="")
 MESSAGE_CHARS_MAX = 2_000
 _FIELD = re.compile(r"(?:(?:body|job): )?([\w.\[\]-]+)(?: = .*?)?: (.+)")
 
@@ -22,6 +24,7 @@ class Error(Struct, frozen=True):
     code: str
     message: str
     details: tuple[Detail, ...]
+    request_id: str
 
 
 class TooLarge(InvalidArgument):
@@ -43,6 +46,6 @@ class WrongMethod(Unimplemented):
 def error_response(error: TiflowError) -> Response:
     message = str(error)[:MESSAGE_CHARS_MAX].encode(errors="replace").decode()
     named = _FIELD.fullmatch(message) if isinstance(error, InvalidArgument) else None
-    body = Error(error.code, message, (Detail(named[1], named[2]),) if named else ())
+    body = Error(error.code, message, (Detail(named[1], named[2]),) if named else (), request_id.get())
     headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}
     return Response(json.encode(body), error.http_status, headers, "application/json")

@@ -4,6 +4,7 @@ A browser sends requests for any page that its user opens, also to addresses tha
 follow the OWASP "Cross-Site Request Forgery Prevention Cheat Sheet"; that of the host prevents DNS rebinding.
 """
 
+import os
 import re
 from collections.abc import Iterable
 from ipaddress import ip_address
@@ -13,7 +14,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated
 from tiflow.rpc.tls import Tls
-from tiflow.web.errors import NotJson, error_response
+from tiflow.web.errors import NotJson, error_response, request_id
 
 #: for probes and Prometheus, which use any name and have no certificate
 OPEN_PATHS = ("/healthz", "/readyz", "/metrics", "/metrics/jobs")
@@ -36,9 +37,11 @@ class Guard:
         self._tls = tls
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request_id.set(own_id := os.urandom(8).hex())
+
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*message["headers"], *_ADDED_HEADERS]
+                message["headers"] = [*message["headers"], *_ADDED_HEADERS, (b"tiflow-request-id", own_id.encode())]
             await send(message)
 
         app, headers = self._app, Headers(scope=scope)

@@ -22,7 +22,7 @@ from tiflow.errors import Internal, InvalidArgument, OutcomeUnknown, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc.callers import printable
 from tiflow.toml import suggest
-from tiflow.web.errors import TooLarge, error_response
+from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.guard import COMMON_NAME
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
@@ -170,7 +170,13 @@ class Route(Struct, frozen=True):
             kind = Unavailable if self.method == "GET" else OutcomeUnknown
             return error_response(kind(f"no answer within {ANSWER_S_MAX:.0f} s; repeat the request"))
         except Exception as bug:
-            log.exception("request_failed", throttle=(self.path, type(bug)), method=self.method, route=self.path)
+            log.exception(
+                "request_failed",
+                throttle=(self.path, type(bug)),
+                method=self.method,
+                route=self.path,
+                request_id=request_id.get(),
+            )
             return error_response(Internal(f"{type(bug).__name__}: {bug}; see the master's log"))
 
     async def _call(self, master: Master, request: Request, is_leader: bool) -> Call:

@@ -94,6 +94,8 @@ ROUTES = (
     Route("GET", "masters", "viewer", "List masters; needs no leader", cluster.list_masters, cluster.Masters),
     Route("GET", "leader", "viewer", "Get the leader", cluster.get_leader, cluster.Leader),
     direct("POST", "leader/resign", "operator", "Make another master the leader", api.RaftTransfer, (409,)),
+    Route("GET", "whoami", "viewer", "Get the name and role of the caller", cluster.get_caller, cluster.Caller),
+    Route("GET", "raft", "viewer", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
     direct("GET", "cluster", "viewer", "Get an overview of the cluster", api.ClusterStatus),
 )

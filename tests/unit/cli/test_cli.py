@@ -13,9 +13,9 @@ from click.testing import CliRunner
 from tiflow.cli.common import size, span
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.cli.progress import Rate, counts
-from tiflow.cli.raft import diagnose
 from tiflow.cli.tasks import Task
 from tiflow.errors import NotFound
+from tiflow.spec.health import diagnose
 from tiflow.spec.views import GroupProgress, JobInfo, MasterInfo
 
 Run = Callable[..., tuple[int, str, str]]

@@ -16,10 +16,10 @@ from tiflow.cli.common import (
     json_line,
     print_json,
     print_table,
-    size,
 )
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.terminal import size
 from tiflow.values import parse_duration_ms
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from tiflow.cli.common import (
     print_fields,
     print_json,
     print_table,
-    size,
     span,
 )
 from tiflow.cli.job.text import cell, cell_text, took, verdict
 from tiflow.cli.tasks import Task, TaskType
+from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
