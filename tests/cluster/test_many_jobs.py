@@ -85,6 +85,7 @@ def read(ask: Ask) -> None:
         for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory):
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
+    assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
 
 

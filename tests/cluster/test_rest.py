@@ -34,7 +34,9 @@ class Http:
         try:
             connection.request(method, path if path.startswith("/") else PREFIX + path, data, named)
             response = connection.getresponse()
-            answer = json.load(response)
+            answer = (
+                json.load(response) if response.headers["content-type"] == "application/json" else response.read()
+            )
         finally:
             connection.close()
         assert response.status == 200 or answer.keys() == {"code", "message", "details", "request_id"}

@@ -148,7 +148,7 @@ class Client:
         self._reconnect = partial(Client, addresses, timeout_s=timeout_s, refused_s=refused_s, **paths)
         self._tls = Tls.given(**paths)
         self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=self._tls)
-        self._executors = ExecutorChannels(self._tls)
+        self._executors = ExecutorChannels(self._masters)
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`

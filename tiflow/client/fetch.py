@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -16,6 +17,7 @@ from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, U
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
@@ -75,6 +77,7 @@ class Fetcher:
         self._job_id = job_id
         self._uid = uid
         self._warned: set[str] = set()  #: executors whose lost results were logged
+        self._store_reader: ExecutorInfo | None = None  #: has read the store when this process could not
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
 
     def __call__(
@@ -125,7 +128,7 @@ class Fetcher:
             return "its executor is gone"
         request = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
         try:
-            return self._executors.fetch(address, request, kept.size_bytes, kept.sha256)
+            return self._executors.fetch(address, kept.executor, request, kept.size_bytes, kept.sha256)
         except NotFound as error:
             executor = self._executor(kept.executor)
             if (
@@ -148,6 +151,34 @@ class Fetcher:
         return self._store and shared_store.result_url(self._store, self._uid, kept.group, kept.index, kept.attempt)
 
     def _from_store(self, kept: Kept, _address: str) -> bytes | str:
+        """Read the store, or let an executor read it: a directory that is not mounted here looks empty."""
+        task = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
+        request = pb.StoredRequest(task=task, url=kept.url, size_bytes=kept.size_bytes, sha256=kept.sha256)
+
+        def through(executor: ExecutorInfo) -> bytes:
+            data = self._executors.fetch(executor.address, executor.uid, request, kept.size_bytes, kept.sha256)
+            self._store_reader = executor
+            return data
+
+        with suppress(_Missing, TiflowError):
+            found = through(reader) if (reader := self._store_reader) else self._read_store(kept)
+            if isinstance(found, bytes):
+                return found
+        self._store_reader = None
+        readers = alive_first(self._masters.call(api.ListExecutors()), kept.executor)[:STORE_READERS_MAX]
+        reason = "" if readers else "it cannot be read from here, and no executor is alive"
+        for executor in readers:
+            try:
+                return through(executor)
+            except NotFound as error:
+                raise _Missing from error
+            except FailedPrecondition:
+                continue  # it is too old, or has another store
+            except TiflowError as error:
+                reason = str(error)
+        return reason or self._read_store(kept)
+
+    def _read_store(self, kept: Kept) -> bytes | str:
         try:
             data = shared_store.get(self._url(kept), kept.size_bytes)
         except FileNotFoundError as error:

@@ -54,7 +54,7 @@ def list_files(
             silent[executor.uid] = f"executor {executor.name} is gone"
             continue
         try:
-            found = channels.files(executor.address, job.uid)
+            found = channels.files(executor.address, executor.uid, job.uid)
         except Unavailable:
             silent[executor.uid] = f"executor {executor.name} does not answer"
             continue

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
+from copy import copy
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.views import TaskInfo
 
@@ -17,7 +19,6 @@ if TYPE_CHECKING:
     from tiflow.client.client import Client
 
 POLL_S = 0.5
-GONE_NAMED_MAX = 3  #: number of gone executors that an error message lists
 
 
 class LogChunk(Struct, frozen=True):
@@ -29,16 +30,27 @@ class LogChunk(Struct, frozen=True):
 
 
 def read_logs(client: Client, channels: ExecutorChannels, id: str, request: pb.LogsRequest) -> Iterator[LogChunk]:
-    """Yield the output of a task of job `id`. Raises NotFound, with the reason, if there is none."""
+    """Yield the output of a task of job `id`. Raises NotFound if there is none, or Unavailable."""
+    rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
-        for address in _addresses(client, id, request):
+        task = _task(client, id, request)
+        unanswered: Unavailable | None = None
+        for executor in alive_first(client.executors(), task.executor if task is not None else ""):
+            rest = rests.setdefault(executor.uid, copy(request))
             try:
-                for chunk in channels.logs(address, request):
+                for chunk in channels.logs(executor.address, executor.uid, rest):
                     yield LogChunk(stream=chunk.stream, data=chunk.data, attempt=chunk.attempt)
-            except (NotFound, Unavailable):
-                continue  # the task ran elsewhere, or the executor is gone
-            return
+                return
+            except NotFound:
+                continue  # the task ran elsewhere
+            except Unavailable as error:
+                if may_have_log(executor.name, task, request.attempt):
+                    unanswered = error
+                if log_holder(task, request.attempt) == executor.name:
+                    break  # others can only have older attempts
         if not request.follow or client.get(id).ended:
+            if unanswered is not None:
+                raise unanswered
             gone = [executor.name for executor in client.executors() if executor.state == "gone"]
             raise NotFound(
                 f"task {request.index} of group {request.group} of job {id} has no output: "
@@ -50,37 +62,3 @@ def read_logs(client: Client, channels: ExecutorChannels, id: str, request: pb.L
 def _task(client: Client, id: str, request: pb.LogsRequest) -> TaskInfo | None:
     tasks = client.tasks(id, group=request.group, start=request.index, limit=1)
     return next((task for task in tasks if task.index == request.index), None)
-
-
-def _addresses(client: Client, id: str, request: pb.LogsRequest) -> tuple[str, ...]:
-    """Return the addresses to ask: first the executor of the task, then all others that are not gone."""
-    task = _task(client, id, request)
-    first = [task.address] if task is not None and task.address else []
-    alive = [executor.address for executor in client.executors() if executor.state != "gone"]
-    return tuple(dict.fromkeys([*first, *alive]))
-
-
-def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) -> str:
-    """Explain why no executor has output of a task.
-
-    Args:
-        task: The task; None if its job no longer lists it.
-        attempt: The requested attempt; 0 means the latest one.
-        gone: Names of the executors that are gone.
-    """
-    if task is None:
-        return "the job no longer lists this task"
-    pending = task.state in ("waiting", "placed")
-    started = task.attempt - pending
-    if task.state == "skipped" or (task.state == "canceled" and not task.executor):
-        return f"it was {task.state} before it started"
-    if pending and started <= 0:
-        return f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason)
-    if attempt > started > 0:
-        return f"it has had only {started} attempts, not {attempt}"
-    if not pending and task.executor and attempt in (0, task.attempt):
-        if task.executor in gone:
-            return f"it ran on executor {task.executor}, which is gone"
-    elif gone:
-        return f"it wrote nothing, or it ran on an executor that is gone ({', '.join(sorted(gone)[:GONE_NAMED_MAX])})"
-    return "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"

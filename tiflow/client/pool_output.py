@@ -13,8 +13,7 @@ from functools import partial
 from itertools import accumulate, groupby
 from typing import Any
 
-import grpc
-
+from tiflow.errors import TiflowError
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
@@ -22,7 +21,7 @@ from tiflow.spec.python import calls
 from tiflow.terminal import escape
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
-RETRY_S = 0.5
+RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
 
 
@@ -133,19 +132,24 @@ class _Reader:
         self._thread.join(LAST_S_MAX)
 
     def _read(self) -> None:
+        pause_s = RETRY_S_MIN
         while not self._finishing.is_set():
-            with self._lock:
-                if self._finishing.is_set():
-                    break
-                self._call = self._executors.output(self._address, self._request)
-            self._show_all(self._call)
-            self._finishing.wait(RETRY_S)
+            self._show_all(None, self._set_call)
+            self._finishing.wait(pause_s)
+            pause_s = min(RETRY_S_MAX, 2 * pause_s)
         if self._read_rest:
             self._request.follow = False
-            self._show_all(self._executors.output(self._address, self._request, LAST_S_MAX))
+            self._show_all(LAST_S_MAX, lambda call: None)
 
-    def _show_all(self, call: Any) -> None:
-        with suppress(grpc.RpcError):  # the executor is gone, or `stop` has canceled the call
-            for piece in call:
+    def _set_call(self, call: Any) -> None:
+        with self._lock:
+            self._call = call
+            if self._finishing.is_set():
+                call.cancel()
+
+    def _show_all(self, timeout_s: float | None, on_call: Callable[[Any], None]) -> None:
+        # the executor is gone, or `stop` has canceled the call; ValueError: the client was closed
+        with suppress(TiflowError, ValueError):
+            for piece in self._executors.output(self._address, self._request, timeout_s, on_call):
                 self._request.position = piece.position
                 self._show(piece)

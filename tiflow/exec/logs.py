@@ -131,6 +131,14 @@ class LogReader:
     def exists(self) -> bool:
         return os.path.exists(self._path) or bool(self._segments())
 
+    @property
+    def offset(self) -> int:
+        """The offset of the next byte, which counts the output that was removed, too."""
+        return self._at or 0
+
+    def begin_at(self, offset: int) -> None:
+        self._at = offset
+
     def begin_at_tail(self, bytes_max: int) -> None:
         """Start `bytes_max` bytes before the end."""
         segments = self._segments()

@@ -204,7 +204,7 @@ async def _serve(
     loop.set_exception_handler(_exit_on_bug)
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
-    async with _served(config, data_dir, runner, tls), contextlib.AsyncExitStack() as stack:
+    async with _served(config, uid, data_dir, runner, tls), contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
             name=config.name or config.advertise_addr or config.addr,
@@ -334,7 +334,9 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
 
 
 @contextlib.asynccontextmanager
-async def _served(config: ExecutorConfig, data_dir: str, runner: "Runner", tls: "Tls | None") -> AsyncIterator[None]:
+async def _served(
+    config: ExecutorConfig, uid: str, data_dir: str, runner: "Runner", tls: "Tls | None"
+) -> AsyncIterator[None]:
     """Serve results and logs at `config.addr`."""
     import grpc.aio
 
@@ -345,7 +347,8 @@ async def _served(config: ExecutorConfig, data_dir: str, runner: "Runner", tls: 
 
     interceptors = tls.interceptors() if tls is not None else []
     server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
-    add_ExecutorServicer_to_server(Server(data_dir, runner.agent.runs, runner.members, runner.recent_output), server)
+    service = Server(uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output)
+    add_ExecutorServicer_to_server(service, server)
     host = parse_address(config.advertise_addr or config.addr, "advertise-addr")[0]
     if not add_port(server, config.addr, tls, host):
         raise FailedPrecondition(

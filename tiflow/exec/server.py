@@ -1,6 +1,7 @@
 """The gRPC server of an executor: large results, output files and logs, and requests to members."""
 
 import asyncio
+import hashlib
 import os
 import time
 from collections.abc import AsyncIterator, Callable
@@ -8,18 +9,23 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any, TypeAlias
 
-from tiflow.errors import InvalidArgument, NotFound, TiflowError
+from tiflow import shared_store
+from tiflow.config.settings import ExecutorConfig
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.members import Members
 from tiflow.exec.recent_output import RecentOutput
+from tiflow.log import recent_lines
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import EXPECTED_UID
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.spec.items import items_encode
 from tiflow.spec.rules import check_id
 from tiflow.spec.sources import read_items
 
 CHUNK_BYTES = 256 << 10
+LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
 FOLLOW_S = 0.1
 FILES_PER_MESSAGE = 1_000
 
@@ -31,13 +37,22 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     log."""
 
     def __init__(
-        self, data_dir: str, runs: Callable[[int, str, int, int], bool], members: Members, recent: RecentOutput
+        self,
+        uid: str,
+        config: ExecutorConfig,
+        data_dir: str,
+        runs: Callable[[int, str, int, int], bool],
+        members: Members,
+        recent: RecentOutput,
     ) -> None:
+        self._uid = uid
+        self._config = config
         self._data_dir = data_dir
         self._recent = recent
         self._runs = runs
         self._members = members
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="tiflow-items")
+        self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
 
     async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
         try:
@@ -64,6 +79,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, error)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        await self._check_uid(context)
         try:
             group = request.group
             check_id("group", group)  # it becomes part of a path
@@ -85,13 +101,31 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             while data := file.read(CHUNK_BYTES):
                 yield pb.Chunk(data=data)
 
+    async def FetchStored(self, request: pb.StoredRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        await self._check_uid(context)
+        try:
+            data = await asyncio.get_running_loop().run_in_executor(self._store_reader, self._stored, request)
+        except TiflowError as error:
+            await status.abort(context, error)
+        for start in range(0, len(data), CHUNK_BYTES):
+            yield pb.Chunk(data=data[start : start + CHUNK_BYTES])
+
+    async def Identify(self, request: pb.IdentifyRequest, context: _Context) -> pb.IdentifyReply:
+        return pb.IdentifyReply(uid=self._uid)
+
+    async def OwnLog(self, request: pb.OwnLogRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        await self._check_uid(context)
+        yield pb.Chunk(data=recent_lines())
+
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
+        await self._check_uid(context)
         found = outputs.kept(self._data_dir, request.job_uid)
         take = task_user.file_access()(lambda: list(islice(found, FILES_PER_MESSAGE)))
         while files := await asyncio.to_thread(take):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
+        await self._check_uid(context)
         try:
             group = request.group
             check_id("group", group)  # it becomes part of a path
@@ -101,25 +135,49 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, error)
         task = (request.job_uid, group, request.index, attempt)
         readers = [(stream, logs.LogReader(logs.log_path(self._data_dir, *task, stream))) for stream in streams]
-        for _, reader in readers:
-            if request.since_ms:
+        for stream, reader in readers:
+            if stream in request.offsets:
+                reader.begin_at(request.offsets[stream])
+            elif request.since_ms:
                 reader.begin_at_time(time.time_ns() // 1_000_000 - request.since_ms)
             elif request.tail_bytes:
                 reader.begin_at_tail(request.tail_bytes)
         while True:
             ended = not self._runs(*task)  # checked before reading, so that the last output is not missed
             for stream, reader in readers:
-                while data := reader.read(CHUNK_BYTES):
-                    yield pb.LogChunk(stream=stream, data=data, attempt=attempt)
+                while data := reader.read(LOG_CHUNK_BYTES):
+                    yield pb.LogChunk(stream=stream, data=data, attempt=attempt, end=reader.offset)
             if ended or not request.follow:
                 return
             await asyncio.sleep(FOLLOW_S)
 
     async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
+        await self._check_uid(context)
         async for piece in self._recent.read(request.job_uid, request.position, follow=request.follow):
             yield pb.OutputPiece(
                 group=piece.group, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
             )
+
+    async def _check_uid(self, context: _Context) -> None:
+        if dict(context.invocation_metadata()).get(EXPECTED_UID) not in (None, self._uid.encode()):
+            await status.abort(context, Unavailable("the address leads to another executor; check advertise-addr"))
+
+    def _stored(self, request: pb.StoredRequest) -> bytes:
+        """Read a result from the shared store. Because of the digest, a symbolic link reveals no other file."""
+        task, store = request.task, self._config.results.store
+        check_id("group", task.group)  # it becomes part of a path
+        url = shared_store.result_url(store, task.job_uid, task.group, task.index, task.attempt)
+        if not store or url != request.url or request.size_bytes > self._config.result_bytes_max:
+            raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
+        try:
+            data = shared_store.get(url, request.size_bytes)
+        except FileNotFoundError:
+            data = b""
+        except OSError as error:
+            raise Unavailable(str(error)) from None
+        if hashlib.sha256(data).hexdigest() != request.sha256:
+            raise NotFound(f"result of task {task.index} of group {task.group} not found in the shared store")
+        return data
 
     def _attempt(self, request: pb.LogsRequest) -> int:
         """Return the requested attempt, or the newest one. Raises NotFound if it neither runs nor has a log here."""

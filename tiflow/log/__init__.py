@@ -14,7 +14,7 @@ if "structlog" not in sys.modules and "rich" not in sys.modules:
     finally:
         del sys.modules["rich"]
 
-from tiflow.log.background import capture_grpc, dropped_lines, finish, in_background
+from tiflow.log.background import capture_grpc, dropped_lines, finish, in_background, recent_lines
 from tiflow.log.lines import configure
 
-__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background"]
+__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "recent_lines"]

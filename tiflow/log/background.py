@@ -73,6 +73,11 @@ def dropped_lines() -> int:
     return 0 if _stream is None else _stream.dropped
 
 
+def recent_lines() -> bytes:
+    """Return the end of the log."""
+    return b"" if _stream is None else _stream.recent()
+
+
 class _Escaped(io.TextIOBase):
     def __init__(self, stream: QueuedStream) -> None:
         self._stream = stream

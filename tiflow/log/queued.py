@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 QUEUE_BYTES_MAX = 1 << 20
+RECENT_BYTES_MAX = 256 << 10
 RETRY_S = 1.0  #: time between attempts to report dropped lines, if nothing else is written
 
 
@@ -19,18 +20,26 @@ class QueuedStream(io.TextIOBase):
         self._notice = notice
         self._changed = threading.Condition()  # reentrant, because finalizers and signal handlers may log
         self._queue = bytearray()  #: includes the bytes that are being written
+        self._recent = bytearray()
         self._torn = False  #: whether the sink ends in the middle of a line
         threading.Thread(target=self._run, name="tiflow-log", daemon=True).start()
 
     def write(self, text: str) -> int:
         data = text.encode(errors="backslashreplace")
         with self._changed:
+            self._recent += data
+            del self._recent[:-RECENT_BYTES_MAX]
             if len(self._queue) + len(data) > QUEUE_BYTES_MAX:
                 self.dropped += data.count(b"\n")
             else:
                 self._queue += data
             self._changed.notify_all()
         return len(text)
+
+    def recent(self) -> bytes:
+        """Return the newest lines, even if they were dropped."""
+        data = bytes(self._recent)
+        return data if len(data) < RECENT_BYTES_MAX else data.partition(b"\n")[2]
 
     def drain(self, timeout_s: float) -> None:
         """Wait until the queue is empty, at most `timeout_s`."""

@@ -28,6 +28,7 @@ from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.monitoring.service import Monitoring
 from tiflow.master.proposer import Proposer
+from tiflow.master.read_relay import ReadRelay
 from tiflow.master.relay import Relay
 from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
@@ -290,11 +291,13 @@ class _Master:
             self.raft, self.machine, others, cluster.ask_status, self.channels, self.copy.after_replaced_state
         )
         framework = FrameworkService(self.service, self.proposer, self.channels)
+        self.read_relay = ReadRelay(self.service, self.tls)
         api = self.api = Api(
             self.config.name,
             lambda: self.service.reading_leader,
             self.channels,
             self.service,
+            self.read_relay,
             framework,
             cluster,
             self.storage,
@@ -320,6 +323,7 @@ class _Master:
             await _cancel(shedding)
             await server.stop(STOP_GRACE_S / 4)
             await self.channels.close()
+            await self.read_relay.channels.close()
 
     @contextlib.asynccontextmanager
     async def _serve_web(

@@ -1,7 +1,8 @@
 """Dispatches client requests: handled here if this master is the leader, otherwise forwarded to the leader."""
 
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 import grpc
@@ -67,10 +68,10 @@ class Api:
         except grpc.RpcError as failure:
             raise _forward_error(failure, leader, kind) from None
 
-    async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncIterator[bytes]:
+    async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncGenerator[bytes, None]:
         """Yield the encoded answers of a streaming method. See `answer`."""
         current_caller.set(caller.name)
-        parts: AsyncIterator[Any] | None = None
+        parts: AsyncGenerator[Any, None] | None = None
 
         async def work() -> bytes | None:
             nonlocal parts
@@ -87,6 +88,9 @@ class Api:
             return
         except NotLeader as error:
             leader = _address(error, caller)
+        finally:
+            if parts is not None:
+                await parts.aclose()
         call: Any = self._channels.forward_stream(leader, kind, data, metadata=self._metadata(caller))
         try:
             async for part in call:
@@ -103,8 +107,9 @@ class Api:
         return decode_reply(kind, await self.answer(kind, encode_request(request), Caller(by, FORWARD_TIMEOUT_S)))
 
     async def stream(self, request: Request[T], by: str) -> AsyncGenerator[T, None]:
-        async for part in self.answers(type(request), encode_request(request), Caller(by)):
-            yield decode_reply(type(request), part)
+        async with aclosing(self.answers(type(request), encode_request(request), Caller(by))) as parts:
+            async for part in parts:
+                yield decode_reply(type(request), part)
 
     def allow_stale(self, allowed: bool) -> None:
         reads_stale.set(allowed)

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 import grpc
@@ -77,8 +78,9 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             assert kind is not None
             code = "CANCELLED"
             try:
-                async for part in self._api.answers(kind, data, self._caller(context)):
-                    await context.write(part)
+                async with aclosing(self._api.answers(kind, data, self._caller(context))) as parts:
+                    async for part in parts:
+                        await context.write(part)
                 code = "OK"
             except TiflowError as error:
                 code = error.code

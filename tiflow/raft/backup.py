@@ -8,7 +8,7 @@ term in which no member has voted.
 """
 
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -126,6 +126,18 @@ def save(backup: Backup, path: Path) -> None:
     if path.exists():
         raise AlreadyExists(f"{path} already exists; use another file")
     write_atomically(path, encode(backup), fsync=True)
+
+
+def encode_in_parts(backup: Backup, slices: Sequence[bytes]) -> Iterator[bytes]:
+    """Like `encode` for a backup whose state is in slices, without the pause that copying all of them would cause."""
+    fields = msgspec.structs.asdict(backup)
+    del fields["state"]
+    fields["state"] = msgspec.Raw(b"\xc6" + sum(map(len, slices)).to_bytes(4, "big"))  # the header of bytes, last
+    crc = 0
+    for data in (MAGIC + msgspec.msgpack.encode(fields), *slices):
+        crc = zlib.crc32(data, crc)
+        yield data
+    yield crc.to_bytes(_CRC_BYTES, "little")
 
 
 def encode(backup: Backup) -> bytes:

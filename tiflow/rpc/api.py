@@ -382,6 +382,17 @@ class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
     reads = True
 
 
+class ReadExecutor(Request[bytes], frozen=True):
+    """Relay a call of `executor_reads.REPLIES` to a registered executor. Request and replies are encoded protobuf."""
+
+    reads = True
+    streams = True
+    anywhere = True
+    uid: Text
+    method: Text
+    request: Annotated[bytes, Meta(max_length=16 << 10)] = b""
+
+
 class GetResultStore(Request[str], frozen=True):
     """Return the URL of the shared store from which clients may read results; "" if there is none."""
 
@@ -443,6 +454,7 @@ class BackupCluster(Request[bytes], frozen=True):
     reads = True
     streams = True
     state_only: bool = False  #: without the archive and the large checkpoints
+    as_file: bool = False  #: whether the parts only have to be concatenated; such a stream cannot start over
 
 
 class MoveMetadata(Request[MoveInfo], frozen=True):

@@ -1,7 +1,7 @@
 """Reusable channels to other processes of the cluster, for an event loop."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeAlias, TypeVar
 
 import grpc.aio
@@ -9,6 +9,7 @@ import grpc.aio
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.channel import OPTIONS
+from tiflow.rpc.executor_reads import call_executor
 from tiflow.rpc.tls import Tls, open_aio_channel
 
 Reply = TypeVar("Reply")
@@ -20,7 +21,8 @@ CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used o
 class Channels:
     """Channels that are opened at the first call, and reopened when the certificates change."""
 
-    def __init__(self, tls: Tls | None) -> None:
+    def __init__(self, tls: Tls | None, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
+        self._options = options
         self._tls = tls
         self._stamp = tls.stamp() if tls is not None else ()
         self._channels: dict[str, grpc.aio.Channel] = {}  #: address → channel, the least recently used first
@@ -72,6 +74,10 @@ class Channels:
         """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""
         return rpc.ExecutorStub(self._channel(address))
 
+    def read_executor(self, address: str, uid: str, method: str, request: bytes) -> Any:
+        """Return a call that yields the encoded replies of an executor."""
+        return call_executor(self._channel(address), uid, method, request)
+
     def session(self, address: str, messages: AsyncIterator[Any], metadata: Metadata) -> Any:
         """Open the session of an executor with a master. Return the call, which yields the answers."""
         return rpc.SessionsStub(self._channel(address)).Session(messages, metadata=metadata)
@@ -92,7 +98,7 @@ class Channels:
             self._stamp = stamp
             self._old += self._channels.values()
             self._channels.clear()
-        channel = self._channels.pop(address, None) or open_aio_channel(address, self._tls, OPTIONS)
+        channel = self._channels.pop(address, None) or open_aio_channel(address, self._tls, self._options)
         self._channels[address] = channel
         if len(self._channels) > CHANNELS_MAX:
             self._old.append(self._channels.pop(next(iter(self._channels))))

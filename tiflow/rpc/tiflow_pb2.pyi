@@ -447,6 +447,32 @@ class FetchRequest(_message.Message):
     file: str
     def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ...) -> None: ...
 
+class StoredRequest(_message.Message):
+    __slots__ = ("task", "url", "size_bytes", "sha256")
+    TASK_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    task: FetchRequest
+    url: str
+    size_bytes: int
+    sha256: str
+    def __init__(self, task: _Optional[_Union[FetchRequest, _Mapping]] = ..., url: _Optional[str] = ..., size_bytes: _Optional[int] = ..., sha256: _Optional[str] = ...) -> None: ...
+
+class IdentifyRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class IdentifyReply(_message.Message):
+    __slots__ = ("uid",)
+    UID_FIELD_NUMBER: _ClassVar[int]
+    uid: str
+    def __init__(self, uid: _Optional[str] = ...) -> None: ...
+
+class OwnLogRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class ListFilesRequest(_message.Message):
     __slots__ = ("job_uid",)
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
@@ -480,7 +506,14 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class LogsRequest(_message.Message):
-    __slots__ = ("job_uid", "group", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms")
+    __slots__ = ("job_uid", "group", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets")
+    class OffsetsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -489,6 +522,7 @@ class LogsRequest(_message.Message):
     STREAM_FIELD_NUMBER: _ClassVar[int]
     TAIL_BYTES_FIELD_NUMBER: _ClassVar[int]
     SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
     group: str
     index: int
@@ -497,7 +531,8 @@ class LogsRequest(_message.Message):
     stream: str
     tail_bytes: int
     since_ms: int
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: _Optional[bool] = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ...) -> None: ...
+    offsets: _containers.ScalarMap[str, int]
+    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: _Optional[bool] = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class OutputRequest(_message.Message):
     __slots__ = ("job_uid", "position", "follow")
@@ -524,14 +559,16 @@ class OutputPiece(_message.Message):
     def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
-    __slots__ = ("stream", "data", "attempt")
+    __slots__ = ("stream", "data", "attempt", "end")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
     stream: str
     data: bytes
     attempt: int
-    def __init__(self, stream: _Optional[str] = ..., data: _Optional[bytes] = ..., attempt: _Optional[int] = ...) -> None: ...
+    end: int
+    def __init__(self, stream: _Optional[str] = ..., data: _Optional[bytes] = ..., attempt: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class DeliverRequest(_message.Message):
     __slots__ = ("job_uid", "sender", "attempt", "to", "first", "messages")

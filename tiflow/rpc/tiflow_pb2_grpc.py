@@ -121,6 +121,21 @@ class ExecutorStub:
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.FetchRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 _registered_method=True)
+        self.FetchStored = channel.unary_stream(
+                '/tiflow.v1.Executor/FetchStored',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.StoredRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+                _registered_method=True)
+        self.Identify = channel.unary_unary(
+                '/tiflow.v1.Executor/Identify',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyReply.FromString,
+                _registered_method=True)
+        self.OwnLog = channel.unary_stream(
+                '/tiflow.v1.Executor/OwnLog',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+                _registered_method=True)
         self.ListFiles = channel.unary_stream(
                 '/tiflow.v1.Executor/ListFiles',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ListFilesRequest.SerializeToString,
@@ -159,6 +174,27 @@ class ExecutorServicer:
 
     def FetchResult(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FetchStored(self, request, context):
+        """A result in the shared store, for a client that cannot reach the store.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Identify(self, request, context):
+        """Shows a client whether an address leads to the executor that it expects.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def OwnLog(self, request, context):
+        """The newest lines that the executor itself has logged.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -210,6 +246,21 @@ def add_ExecutorServicer_to_server(servicer, server):
             'FetchResult': grpc.unary_stream_rpc_method_handler(
                     servicer.FetchResult,
                     request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.FetchRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
+            ),
+            'FetchStored': grpc.unary_stream_rpc_method_handler(
+                    servicer.FetchStored,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.StoredRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
+            ),
+            'Identify': grpc.unary_unary_rpc_method_handler(
+                    servicer.Identify,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.IdentifyReply.SerializeToString,
+            ),
+            'OwnLog': grpc.unary_stream_rpc_method_handler(
+                    servicer.OwnLog,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.FromString,
                     response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
             ),
             'ListFiles': grpc.unary_stream_rpc_method_handler(
@@ -270,6 +321,87 @@ class Executor:
             target,
             '/tiflow.v1.Executor/FetchResult',
             tiflow_dot_rpc_dot_tiflow__pb2.FetchRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchStored(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/tiflow.v1.Executor/FetchStored',
+            tiflow_dot_rpc_dot_tiflow__pb2.StoredRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Identify(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tiflow.v1.Executor/Identify',
+            tiflow_dot_rpc_dot_tiflow__pb2.IdentifyRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.IdentifyReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OwnLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/tiflow.v1.Executor/OwnLog',
+            tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options,
             channel_credentials,

@@ -35,6 +35,14 @@ class NotJson(InvalidArgument):
     http_status = 415
 
 
+class OutOfRange(InvalidArgument):
+    http_status = 416
+
+
+class Gone(TiflowError):
+    code, http_status = "GONE", 410
+
+
 class Unimplemented(TiflowError):
     code, http_status = "UNIMPLEMENTED", 501
 

@@ -66,6 +66,8 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
     errors = [400, 401, 403, 500, 503, *route.errors, *[404] * len(names), *[413, 415, 504] * (route.method != "GET")]
     answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
+    if 416 in errors:  # it takes the header Range
+        answers[206] = route.answer
     operation: dict[str, Any] = {
         "operationId": "_".join(re.findall(r"\w+", f"{route.method.lower()} {route.path.replace('{', 'by ')}")),
         "summary": route.summary,

@@ -10,7 +10,7 @@ from tiflow.clock import SystemClock
 from tiflow.rpc import api
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import bulk, cluster, engine, jobs
+from tiflow.web import bulk, cluster, downloads, engine, jobs, logs, results
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 PREFIX = "/api/v1/"
@@ -66,6 +66,10 @@ ROUTES = (
     Route("GET", "jobs/{id}/checkpoints", "viewer", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
           Page),
     direct("GET", "jobs/{id}/explain", "viewer", "Explain why tasks wait", api.ExplainJob, key="groups"),
+    Route("GET", "jobs/{id}/logs", "viewer", "Read the output of a task", logs.get_logs,
+          (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410, 416)),
+    Route("GET", "jobs/{id}/results", "viewer", "Read results", results.get_results, (results.LINES,),
+          results.ResultQuery, errors=(409,)),
 
     direct("GET", "schedules", "viewer", "List schedules", api.ListSchedules, key="schedules"),
     Route("POST", "schedules", "submitter", "Create a schedule", jobs.put_schedule, ScheduleInfo,
@@ -88,6 +92,8 @@ ROUTES = (
     Route("POST", "executors/register", "admin", "Not supported", cluster.register_executor, None, errors=(501,),
           converts_body=True),
     Route("GET", "executors/{name}", "viewer", "Get an executor", cluster.get_executor, engine.Executor),
+    Route("GET", "executors/{name}/log", "admin", "Read the end of its own log", downloads.executor_log,
+          (downloads.TEXT,), errors=(409, 410)),
     direct("POST", "executors/{name}/drain", "operator", "Place no more tasks there", api.DrainExecutor, (429,)),
     direct("POST", "executors/{name}/undrain", "operator", "End a drain", api.UndrainExecutor),
 
@@ -98,5 +104,6 @@ ROUTES = (
     Route("GET", "raft", "viewer", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
     direct("GET", "cluster", "viewer", "Get an overview of the cluster", api.ClusterStatus),
+    Route("GET", "cluster/backup", "admin", "Download a backup", downloads.backup, (downloads.ZIP,)),
 )
 # fmt: on

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tests.masters import Methods
 from tiflow.client.client import Client
-from tiflow.errors import NotFound, TiflowError
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
@@ -201,6 +201,9 @@ class FakeMaster:
 
     def list_executors(self, request: api.ListExecutors, context: Any) -> list[ExecutorInfo]:
         return self.executors
+
+    def read_executor(self, request: api.ReadExecutor, context: Any) -> None:
+        fail(context, FailedPrecondition("method ReadExecutor not found"))  # like an older master
 
     def raft_status(self, request: api.RaftStatus, context: Any) -> list[MasterInfo]:
         self.enter(request, context)

@@ -18,7 +18,6 @@ from msgspec import msgpack
 
 import tiflow
 from tiflow.client.client import Client
-from tiflow.client.logs import why_no_output
 from tiflow.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -30,6 +29,7 @@ from tiflow.errors import (
 )
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Limits, RetryPolicy, Selector
 from tiflow.spec.python import calls, running, versions

@@ -1,7 +1,7 @@
 """The storage of a master: its copies, the archive of its terms as the leader, and the requests about them."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.storage import backup_file
 from tiflow.master.storage.archive_copy import ArchiveCopy
+from tiflow.master.storage.backup_download import as_file
 from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
 from tiflow.master.storage.move import Move
 from tiflow.master.storage.scheduled_backups import ScheduledBackups
@@ -238,9 +239,10 @@ class StorageService:
             log.warning("metadata_move_failed", throttle="move", reason=str(error))
 
     def backup_cluster(self, request: api.BackupCluster, caller: Caller) -> AsyncIterator[bytes]:
-        return self._backup_parts(state_only=request.state_only)
+        parts = self._backup_parts(state_only=request.state_only)
+        return as_file(parts) if request.as_file else parts
 
-    async def _backup_parts(self, *, state_only: bool = False) -> AsyncIterator[bytes]:
+    async def _backup_parts(self, *, state_only: bool = False) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup of the current state; see `backup_file`."""
         await self._raft.barrier()
         # no await in between: all describe the same state

@@ -1,0 +1,57 @@
+"""The log of an executor, backups, and what the routes share that read from executors."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Any
+
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import REPLIES
+from tiflow.web.cluster import get_executor
+from tiflow.web.errors import Gone
+from tiflow.web.route import Call, Stream
+
+TEXT, ZIP = "text/plain", "application/zip"
+FIRST_PART_S = 3.0  #: longer than a failing connection attempt, so that its error becomes the status
+KEEPALIVE_S = 15.0
+
+
+async def read_executor(call: Call, uid: str, method: str, request: Any) -> AsyncGenerator[Any, None]:
+    relayed = api.ReadExecutor(uid, method, request.SerializeToString())
+    async with aclosing(call.master.stream(relayed, call.by)) as replies:
+        async for reply in replies:
+            yield REPLIES[method].FromString(reply)
+
+
+async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> AsyncGenerator[bytes, None]:
+    """Yield the parts, and `filler` during pauses."""
+    wait_s, pending = FIRST_PART_S, asyncio.ensure_future(anext(parts, None))
+    try:
+        while True:
+            await asyncio.wait([pending], timeout=wait_s)
+            wait_s = KEEPALIVE_S
+            if not pending.done():
+                yield filler
+            elif (part := pending.result()) is None:
+                return
+            else:
+                yield part
+                pending = asyncio.ensure_future(anext(parts, None))
+    finally:
+        pending.cancel()
+        await asyncio.gather(pending, return_exceptions=True)
+        await parts.aclose()
+
+
+async def executor_log(call: Call) -> Stream:
+    executor = await get_executor(call)
+    if executor.state == "gone":
+        raise Gone(f"executor {executor.name} is gone; read the log on its machine, {executor.address}")
+    chunks = read_executor(call, executor.uid, "OwnLog", pb.OwnLogRequest())
+    return Stream((chunk.data async for chunk in chunks), TEXT)
+
+
+async def backup(call: Call) -> Stream:
+    parts = call.master.stream(api.BackupCluster(as_file=True), call.by)
+    return Stream(parts, ZIP, {"content-disposition": 'attachment; filename="tiflow.backup"'})

@@ -1,0 +1,145 @@
+"""The output of a task: as text, as a range of bytes, or as server-sent events."""
+
+import asyncio
+import codecs
+import re
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Annotated, Literal
+
+from msgspec import Meta, json
+
+from tiflow.errors import InvalidArgument, NotFound, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
+from tiflow.web.downloads import TEXT, kept_alive, read_executor
+from tiflow.web.errors import Gone, OutOfRange
+from tiflow.web.route import Call, Parameters, Stream
+
+EVENTS = "text/event-stream"
+POLL_S = 0.5
+_RANGE = re.compile(r"bytes=(?!-$)([0-9]{0,15})-([0-9]{0,15})")
+_EVENT_ID = re.compile(r"([0-9]{1,9})-([0-9]{0,15})-([0-9]{0,15})")  #: attempt, offsets in stdout and stderr
+_STREAMS = ("stdout", "stderr")
+
+
+class LogQuery(Parameters, frozen=True):
+    group: Annotated[str, Meta(description="default: the first one")] = ""
+    task: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    attempt: Annotated[int, Meta(ge=0, lt=1 << 32, description="0: the latest one")] = 0
+    stream: Literal["", "stdout", "stderr"] = ""
+    tail_bytes: Annotated[int, Meta(ge=0, lt=1 << 53, description="only the end of each stream")] = 0
+    since_ms: Annotated[int, Meta(ge=0, lt=1 << 53, description="only the output of the last milliseconds")] = 0
+    follow: Annotated[bool, Meta(description="wait for the task, and continue until its attempt has ended")] = False
+
+
+async def get_logs(call: Call) -> Stream:
+    query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
+    if not job.groups:
+        raise NotFound(f"job {job.id} has no output: it has no tasks")
+    request = pb.LogsRequest(
+        job_uid=job.uid,
+        group=query.group or job.groups[0].name,
+        index=query.task,
+        attempt=query.attempt,
+        follow=query.follow,
+        stream=query.stream,
+        tail_bytes=query.tail_bytes,
+        since_ms=query.since_ms,
+    )
+    headers = {"cache-control": "no-store", "x-accel-buffering": "no"}
+    if EVENTS in call.headers.get("accept", ""):
+        return Stream(kept_alive(_events(call, request), b":\n\n"), EVENTS, headers)
+    wanted = _RANGE.fullmatch(call.headers.get("range", ""))
+    if wanted and (partial := await _range(call, request, wanted[1], wanted[2])):
+        return partial
+    parts = _text(call, request)
+    return Stream(kept_alive(parts, b"") if query.follow else parts, TEXT, headers)
+
+
+async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogChunk, None]:
+    """Find the executor that has the log, and read it."""
+    id = call.path["id"]
+    while True:
+        (task,) = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
+        is_new = task.state == "waiting" and task.attempt <= 1
+        executors = () if is_new else await call.ask(api.ListExecutors())
+        alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
+        received, unanswered = False, None
+        for executor in [one for one in alive if may_have_log(one.name, task, request.attempt)]:
+            try:
+                async with aclosing(read_executor(call, executor.uid, "Logs", request)) as chunks:
+                    async for chunk in chunks:
+                        received = True
+                        yield chunk
+                return
+            except NotFound:
+                continue
+            except Unavailable as error:
+                if received:
+                    raise
+                unanswered = error
+        if unanswered is not None:
+            raise unanswered
+        if not (request.follow and task.state in ("waiting", "placed", "running")):
+            gone = {holder, *(one.name for one in executors)} - {"", *(one.name for one in alive)}
+            raise (Gone if holder in gone else NotFound)(
+                f"task {task.index} of group {task.group} of job {id} has no output: "
+                f"{why_no_output(task, request.attempt, gone)}"
+            )
+        await asyncio.sleep(POLL_S)
+
+
+async def _text(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
+    async with aclosing(_chunks(call, request)) as chunks:
+        async for chunk in chunks:
+            yield chunk.data
+
+
+async def _range(call: Call, request: pb.LogsRequest, first: str, last: str) -> Stream | None:
+    """Return a part of the log; None if the executor is too old to know offsets."""
+    if not request.stream or request.follow or request.tail_bytes or request.since_ms:
+        raise InvalidArgument("Range: needs stream=stdout or stream=stderr, without follow, tail_bytes and since_ms")
+    request.tail_bytes = 1
+    async with aclosing(_chunks(call, request)) as chunks:
+        tail = await anext(chunks, pb.LogChunk())
+    request.tail_bytes, request.attempt, size = 0, tail.attempt, tail.end
+    if tail.data and not size:
+        return None
+    start = int(first) if first else max(0, size - int(last))
+    stop = min(size, int(last) + 1) if first and last else size
+    if start >= stop:
+        raise OutOfRange(f"Range = bytes={first}-{last}: is outside of the log, which has {size} bytes")
+    request.offsets[request.stream] = start
+
+    async def parts(position: int) -> AsyncGenerator[bytes, None]:
+        async with aclosing(_chunks(call, request)) as chunks:
+            while position < stop:
+                chunk = await anext(chunks, None)
+                if chunk is None or chunk.end - len(chunk.data) != position:
+                    raise Gone(f"the output at byte {position} was removed (log-bytes-max); read it without Range")
+                yield chunk.data[: stop - position]
+                position = chunk.end
+
+    return Stream(parts(start), TEXT, {"content-range": f"bytes {start}-{stop - 1}/{size}"}, 206)
+
+
+async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, None]:
+    if last := call.headers.get("last-event-id"):
+        if not (found := _EVENT_ID.fullmatch(last)):
+            raise InvalidArgument(f"Last-Event-ID = {last[:80]}: is not the id of an event of a log; omit it")
+        request.attempt = int(found[1])
+        request.offsets.update({name: int(at) for name, at in zip(_STREAMS, found.groups()[1:], strict=True) if at})
+    offsets = dict(request.offsets)
+    decoder = codecs.getincrementaldecoder("utf-8")  # a chunk may end within a character
+    decoders: dict[str, codecs.IncrementalDecoder] = defaultdict(lambda: decoder("replace"))
+    async with aclosing(_chunks(call, request)) as chunks:
+        async for chunk in chunks:
+            text = decoders[chunk.stream].decode(chunk.data)
+            offsets[chunk.stream] = max(0, chunk.end - len(decoders[chunk.stream].getstate()[0]))
+            id = "-".join(map(str, (chunk.attempt, *(offsets.get(name, "") for name in _STREAMS))))
+            data = json.encode({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
+            yield b"id: %s\ndata: %s\n\n" % (id.encode(), data)
+    yield b"event: end\ndata: {}\n\n"  # without it, a browser cannot tell the end from a lost connection

@@ -1,0 +1,133 @@
+"""The results of a job as JSON lines. Pickles are never loaded, and lost results do not make tasks run again."""
+
+import hashlib
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Annotated, Any
+
+from msgspec import Meta, Raw, Struct, json, msgpack
+
+from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
+from tiflow.spec.counting import has_more_values
+from tiflow.spec.model import KeptResult, decode_results
+from tiflow.spec.python.encoding import Pickled
+from tiflow.spec.views import Ended, JobUpdate
+from tiflow.web.downloads import read_executor
+from tiflow.web.route import Call, Parameters, Stream
+
+LINES = "application/jsonl"
+VALUE_BYTES_MAX = 1 << 20  #: converting a value holds the GIL
+PART_BYTES = 16 << 10
+_NULL = Raw(b"null")
+
+
+class ResultQuery(Parameters, frozen=True):
+    from_row: Annotated[int, Meta(ge=0, lt=1 << 53, description="`row` of the first line")] = 0
+    follow: Annotated[bool, Meta(description="continue until the job has ended")] = False
+
+
+class Line(Struct, frozen=True):
+    row: int
+    group: str
+    index: int
+    attempt: int
+    state: str
+    error: str
+    size_bytes: int
+    type: str
+    value: Raw
+
+
+async def get_results(call: Call) -> Stream:
+    return Stream(_parts(call), LINES, {"x-accel-buffering": "no"})
+
+
+async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
+    uid, from_row = 0, call.query.from_row
+    while True:
+        # a watch for each page: one that stays open would pile up rows in a follower while the caller is slow
+        async with aclosing(call.master.stream(api.WatchJob(call.path["id"], uid, from_row), call.by)) as updates:
+            async for update in updates:
+                if update.rows or not call.query.follow:
+                    break
+                yield b""
+        if not update.rows:
+            return
+        async for part in _page(call, update):
+            yield part
+        uid, from_row = update.job.uid, update.rows[-1].row + 1
+
+
+async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
+    part = b""
+    for row in update.rows:
+        values = decode_results(row.results) if row.results else ()
+        for index in range(row.start, row.stop):
+            value = values[index - row.start] if values else b""
+            if part and (len(part) >= PART_BYTES or not isinstance(value, bytes)):
+                yield part
+                part = b""
+            if isinstance(value, bytes):
+                size, shown = len(value), as_json(value)
+            else:
+                size, shown = value.size_bytes, await _kept(call, update.job.uid, row, index, value)
+            line = Line(row.row, row.group, index, row.attempt, row.outcome, row.error, size, *shown)
+            part += json.encode(line) + b"\n"
+    yield part
+
+
+def as_json(data: bytes) -> tuple[str, Raw]:
+    """Return the type and the value for a line. Tasks can return any bytes."""
+    if has_more_values(data):
+        return "large", _NULL
+    with suppress(ValueError, TypeError, OverflowError, RecursionError):
+        value = msgpack.decode(data) if data else None
+        if isinstance(value, msgpack.Ext):
+            return "pickle", Raw(json.format(Pickled.of(value).json.decode(), indent=-1))
+        return ("bytes", _NULL) if isinstance(value, bytes) else ("json", Raw(json.encode(value)))
+    return "invalid", _NULL
+
+
+async def _kept(call: Call, job_uid: int, row: Ended, index: int, kept: KeptResult) -> tuple[str, Raw]:
+    if kept.size_bytes > VALUE_BYTES_MAX:
+        return "large", _NULL
+    task = pb.FetchRequest(job_uid=job_uid, group=row.group, index=index, attempt=row.attempt)
+    try:
+        if kept.url:
+            data = await _stored(call, row, task, kept)
+        elif row.address:
+            data = await _fetch(call, row.executor, "FetchResult", task, kept)
+        else:
+            return "lost", _NULL
+    except NotFound:
+        return "lost", _NULL
+    return await call.master.compute(partial(as_json, data), call.by)
+
+
+async def _stored(call: Call, row: Ended, task: pb.FetchRequest, kept: KeptResult) -> bytes:
+    request = pb.StoredRequest(task=task, url=kept.url, size_bytes=kept.size_bytes, sha256=kept.sha256)
+    with suppress(Unavailable, FailedPrecondition):
+        return await _fetch(call, row.executor, "FetchStored", request, kept)
+    reason = "no executor is alive"
+    for executor in alive_first(await call.ask(api.ListExecutors()), "")[:STORE_READERS_MAX]:
+        try:
+            return await _fetch(call, executor.uid, "FetchStored", request, kept)
+        except (Unavailable, FailedPrecondition) as error:
+            reason = str(error)
+    raise Unavailable(f"the result of task {task.index} cannot be read from the shared store: {reason}")
+
+
+async def _fetch(call: Call, uid: str, method: str, request: Any, kept: KeptResult) -> bytes:
+    data = b""
+    async with aclosing(read_executor(call, uid, method, request)) as chunks:
+        async for chunk in chunks:
+            data += chunk.data
+            if len(data) > kept.size_bytes:
+                break
+    if hashlib.sha256(data).hexdigest() != kept.sha256:
+        raise NotFound("the result was changed")
+    return data
