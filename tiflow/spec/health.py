@@ -32,7 +32,8 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
     if leaders[0].restoring:
         return f"the leader {leaders[0].name} first restores jobs from the metadata database; check that it is up"
     if leaders[0].disk in ("low", "full"):
-        return f"the disk of the leader {leaders[0].name} is {disk_shortage(leaders[0])}; free space: it accepts no new work"
+        shortage = disk_shortage(leaders[0])
+        return f"the disk of the leader {leaders[0].name} is {shortage}; free space: it accepts no new work"
     differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
     return "; ".join(differs)
 

@@ -10,13 +10,14 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from tiflow.cli.common import size, span
+from tiflow.cli.common import span
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.cli.progress import Rate, counts
 from tiflow.cli.tasks import Task
 from tiflow.errors import NotFound
 from tiflow.spec.health import diagnose
 from tiflow.spec.views import GroupProgress, JobInfo, MasterInfo
+from tiflow.terminal import size
 
 Run = Callable[..., tuple[int, str, str]]
 
