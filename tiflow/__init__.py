@@ -1,7 +1,7 @@
 """tiflow: a highly available distributed task scheduler.
 
-The public API consists of the names in `__all__`, of `tiflow.framework` for job types, and of `tiflow.testing` for
-their tests. Everything else may change in any release.
+The public API consists of the names in `__all__`, of `tiflow.aio` for asyncio, of `tiflow.framework` for job types,
+and of `tiflow.testing` for their tests. Everything else may change in any release.
 
 The suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms` is a point in
 time, in milliseconds since 1970.

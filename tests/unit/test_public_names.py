@@ -17,7 +17,7 @@ NAMES = """
     ProjectInfo Rejected ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo TaskFailed TaskFile
     TaskInfo TaskOptions TaskStep TaskStopped TiflowError Unauthenticated Unavailable __version__ load_job
 """
-PUBLIC = {"tiflow", "tiflow.framework", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.testing"}
 
 
 def test_all_contains_exactly_the_public_names():

@@ -893,6 +893,11 @@ class JobHandle:
     uid: int  #: unique number of the submission; a later job with the same id has another one
     fast: bool = False  #: whether it was submitted with ``durability="fast"``
 
+    def _ipython_display_(self) -> None:
+        from tiflow.client import notebook
+
+        notebook.show(self.id, self.info)
+
     def info(self) -> JobInfo:
         """Return the state and the progress of the job. See `Client.get`."""
         return self.client.get(self.id)

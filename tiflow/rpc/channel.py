@@ -80,6 +80,7 @@ class MasterChannel:
         #: metadata of writes with the caller's name; with TLS it is in the certificate
         self._metadata = ((USER, own_name().encode()),) if tls is None else None
         self._lock = threading.Lock()
+        self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[str, Any] = {}  #: address → channel
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self._calls = 0  #: since the last search for the leader
@@ -198,7 +199,7 @@ class MasterChannel:
     def _channel(self, address: str) -> Any:
         with self._lock:
             if address not in self._channels:
-                self._channels[address] = open_channel(address, self.tls, OPTIONS)
+                self._channels[address] = self.open_channel(address, self.tls, OPTIONS)
             return self._channels[address]
 
 

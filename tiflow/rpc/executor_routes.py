@@ -14,7 +14,6 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import OPTIONS, MasterChannel
 from tiflow.rpc.executor_reads import REPLIES, call_executor, read_error
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
-from tiflow.rpc.tls import open_channel
 
 PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
 PROBE_S_MAX = 5.0
@@ -155,5 +154,5 @@ class ExecutorRoutes:
         with self._lock:
             if (address, relays) not in self._channels:
                 options = _RELAY_OPTIONS if relays else _DIRECT_OPTIONS
-                self._channels[address, relays] = open_channel(address, self._masters.tls, options)
+                self._channels[address, relays] = self._masters.open_channel(address, self._masters.tls, options)
             return self._channels[address, relays]
