@@ -111,6 +111,11 @@ class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
         return parse_duration_ms(self.every, "backup.every", 1_000, RETENTION_MS_MAX)
 
 
+class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    endpoint: str = ""  #: URL of a receiver of OTLP over HTTP; "": no traces
+    share: float = 0.01  #: part of the attempts that is traced
+
+
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The default retry policy of tasks."""
 
@@ -150,6 +155,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
     backup: BackupConfig = BackupConfig()
+    traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
     security: SecurityConfig = SecurityConfig()
     log: LogConfig = LogConfig()
@@ -345,6 +351,12 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     _check_backoff(config.job_backoff, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
     parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
+    if not 0 < config.traces.share <= 1:
+        raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
+    if (url := config.traces.endpoint) and not re.fullmatch(r"https?://[^/\s]\S*", url):
+        raise InvalidArgument(
+            f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
+        )
     if config.backup.keep < 1:
         raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
     if "://" in config.backup.to:

@@ -20,6 +20,7 @@ class Assignment(Struct, frozen=True):
     items: tuple[Raw, ...] = ()  #: items of [start, stop); empty: tasks get their index
     left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
     tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
+    traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
 
     @property
     def group(self) -> str:

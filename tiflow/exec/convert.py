@@ -38,6 +38,7 @@ def assignment(message: pb.Assignment) -> Assignment:
         items=items,
         left=message.left,
         tentative=message.tentative,
+        traceparents=dict(message.traceparents),
     )
 
 

@@ -32,6 +32,7 @@ class Batch(Struct, array_like=True, frozen=True):
     attempt: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     variables: dict[str, str] = {}  #: environment variables
+    traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
 
 
 class Functions:

@@ -236,6 +236,8 @@ class Runner:
         run, assignment = command.run, command.run.assignment
         self._commands[run.slot] = command
         env = self.settings.env | self._variables(run) | env
+        if run.start in assignment.traceparents:
+            env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
         # an item may be a relative path
         cwd = os.path.join(assignment.spec.directory or command.work_dir, cwd) if cwd else ""
         # the exit code is the whole outcome, unless there is a result or an output to store

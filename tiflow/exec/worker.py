@@ -213,6 +213,7 @@ class Worker:
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
         notify_ns = boot_ns() + NOTIFY_NS
+        run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
         for count, index in enumerate(range(batch.start, batch.stop), 1):
             words[STARTED_NS] = boot_ns()
@@ -220,7 +221,7 @@ class Worker:
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
                 break
             _set_variable(b"TIFLOW_INDEX", b"%d" % index)
-            result = self._run_stoppable_task(batch, index)
+            result = run_task(batch, index)
             streams.flush()  # before the agent can read its End
             if os.getpid() != self._pid:
                 os._exit(0)  # a child process that the task has forked has returned from the function, too
@@ -292,6 +293,14 @@ class Worker:
             self.stopped = True
             raise TaskStopped
         # else the signal is late, or a supervisor has signaled all processes of a service: ignore it
+
+    def _run_traced_task(self, batch: Batch, index: int) -> End:
+        if index not in batch.traceparents or "TRACEPARENT" in os.environ:
+            return self._run_stoppable_task(batch, index)
+        os.environ["TRACEPARENT"] = batch.traceparents[index]
+        end = self._run_stoppable_task(batch, index)
+        os.environ.pop("TRACEPARENT", None)
+        return end
 
     def _run_stoppable_task(self, batch: Batch, index: int) -> End:
         run_us = 0

@@ -106,6 +106,7 @@ class WorkerProcess:
                 assignment.attempt,
                 run.items,
                 variables,
+                assignment.traceparents,
             )
         )
         data = worker.LENGTH.pack(len(body)) + body

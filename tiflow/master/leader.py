@@ -37,6 +37,7 @@ from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
 from tiflow.master.session import Session, revoked_tasks
+from tiflow.master.traces import Traces
 from tiflow.master.turns import Turns
 from tiflow.master.waits import Waits
 from tiflow.master.watchers import Watchers
@@ -99,8 +100,10 @@ class Leader:
         stretch_s_max: float = 0.0,
         paused: Callable[[], bool] = lambda: False,
         trusts_clock: Callable[[], bool] = lambda: True,
+        traces: Traces | None = None,
     ) -> None:
         self.term = term
+        self.traces = traces
         self.sessions: dict[str, Session] = {}
         self._raft = raft
         self._machine = machine
@@ -124,7 +127,7 @@ class Leader:
         self._grants: list[tuple[Session, pb.LeaseGrant]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn)
+        self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn, traces)
         self.placing = Placing(
             machine, proposer, self.sessions, self.orders, self._faults, self._is_placement_paused, self._spawn
         )
@@ -146,6 +149,8 @@ class Leader:
                 group.create_task(self._grant_leases())
                 group.create_task(self._block_tasks())
                 group.create_task(self.members.run())
+                if self.traces:
+                    group.create_task(self.traces.run())
                 group.create_task(Rebalancing(self._machine, self._proposer, self.placing, self.orders).run())
         except* TiflowError as errors:
             log.info("leadership_ended", term=self.term, reason=str(errors.exceptions[0]))
@@ -513,6 +518,7 @@ class Leader:
             session.executor_uid, session.incarnation, tuple(task_event(event) for event in events.events)
         )
         self.members.record_ends(command.events)
+        traced = self.traces.reported(session.executor_uid, events.events) if self.traces else ()
         self.watchers.offer(state, command)
         self.placing.times.record(state, events.events)
         await session.can_propose.wait()
@@ -525,6 +531,9 @@ class Leader:
         except Rejected as error:
             # acknowledge the batch, or the executor would resend it forever
             log.error("events_rejected", throttle="events", executor_uid=session.executor_uid, reason=str(error))
+        finally:
+            if self.traces:
+                self.traces.end(traced)
         has_tasks = session.executor_uid in self._machine.state.on_executor  # then it has more to report
         session.send(pb.LeaderMessage(events_ack=pb.EventsAck(seq=events.seq)), urgent=has_tasks)
         self.wake()

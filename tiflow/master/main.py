@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import signal
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,7 @@ from tiflow.master.storage.peers import Peers
 from tiflow.master.storage.service import StorageService
 from tiflow.master.storage.values import Values
 from tiflow.master.takeover import lead_unless_data_is_lost, take_over
+from tiflow.master.traces import Trace, Traces
 from tiflow.master.upgrade import UpgradeTimer
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
@@ -91,6 +92,7 @@ class _Master:
     def __init__(self, config: MasterConfig, *, restore: bool) -> None:
         self.config = config
         self.restore = restore
+        self.export: Callable[[Trace], None] | None = None
         self.budget = connections.raise_file_limit()
         self.machine = Machine()
         self.members = _members(config)
@@ -138,6 +140,8 @@ class _Master:
         if self.config.security.insecure:
             log.warning("security_disabled", reason="connections are neither encrypted nor authenticated")
         async with contextlib.AsyncExitStack() as stack:
+            if self.config.traces.endpoint:
+                self.export = stack.enter_context(_exporting(self.config.traces.endpoint, self.name))
             # check the ports first, so that errors are reported before the log is opened and an election begins
             listener, metrics_listener = (
                 stack.enter_context(listen(address, key)) if address else None
@@ -244,6 +248,7 @@ class _Master:
             channels=self.channels,
             paused=lambda: self.comparison.undecided,
             trusts_clock=self.clock.is_trusted,
+            traces=self.export and Traces(self.config.traces.share, self.machine, self.proposer.wall_ms, self.export),
         )
         self.service.set_leader(leader, archive)
         tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]
@@ -370,6 +375,18 @@ def _tls(config: MasterConfig) -> Tls | None:
     if tls is not None:
         tls.check(parse_address(config.advertise_addr, "advertise-addr")[0])
     return tls
+
+
+@contextlib.contextmanager
+def _exporting(endpoint: str, name: str) -> Iterator[Callable[[Trace], None]]:
+    try:
+        from tiflow.master.otel import Exporter
+    except ImportError as error:
+        raise InvalidArgument(
+            f"traces.endpoint is set, but OpenTelemetry is missing ({error}); run `pip install 'tiflow[otel]'`"
+        ) from None
+    with contextlib.closing(Exporter(endpoint, name)) as exporter:
+        yield exporter.export
 
 
 def _members(config: MasterConfig) -> tuple[Member, ...]:

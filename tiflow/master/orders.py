@@ -14,6 +14,7 @@ from tiflow.master.leases import SMALL_CLUSTER
 from tiflow.master.session import Session, revoked_tasks
 from tiflow.master.slices import in_slices
 from tiflow.master.task_times import is_small
+from tiflow.master.traces import Traces
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.duties import recalled
@@ -43,7 +44,9 @@ class Orders:
         sessions: Mapping[str, Session],
         faults: Faults,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
+        traces: Traces | None = None,
     ) -> None:
+        self._traces = traces
         self._term = term
         self._machine = machine
         self._sessions = sessions
@@ -72,6 +75,8 @@ class Orders:
             self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
             try:
                 assignments.append(assignment(self._machine.state, placement))
+                if self._traces:
+                    assignments[-1].traceparents.update(self._traces.assign(placement))
             except Exception as error:  # noqa: BLE001  the error affects only this job
                 self._spawn(self._faults.fail_tasks(placement, error))
         for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):

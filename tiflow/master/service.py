@@ -75,6 +75,7 @@ class Service(StateReader):
 
     async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
         leader = self.leader
+        received_at_ms = leader.wall_ms() if leader.traces else 0
         spec = self.with_retry_policy(request.spec)
         if request.waiter is not None:
             spec = leader.waits.inherit_priority(self.state, request.waiter, spec)
@@ -87,7 +88,10 @@ class Service(StateReader):
             if self._submitting > 1:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
             # finish even if the caller disconnects: the lease of the job's client must begin
-            return await asyncio.shield(self._submit(self.leader, command))
+            job = await asyncio.shield(self._submit(self.leader, command))
+            if leader.traces:
+                leader.traces.submitted(job.uid, received_at_ms)
+            return job
         finally:
             self._submitting -= 1
 
