@@ -28,9 +28,11 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 __all__ = [
     "AlreadyExists",
+    "Attempt",
     "BrokenPool",
     "Client",
     "ClusterInfo",
+    "ErrorGroup",
     "ExecutorInfo",
     "Explanation",
     "FailedPrecondition",
@@ -39,6 +41,7 @@ __all__ = [
     "Internal",
     "InvalidArgument",
     "JobChange",
+    "JobErrors",
     "JobEvent",
     "JobHandle",
     "JobInfo",
@@ -64,6 +67,7 @@ __all__ = [
     "RetryPolicy",
     "RunInfo",
     "ScheduleInfo",
+    "TaskAttempts",
     "TaskFailed",
     "TaskFile",
     "TaskInfo",

@@ -85,6 +85,9 @@ def read(ask: Ask) -> None:
         for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory):
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
+        for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, "main", 0)):
+            ask(request)
+    ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
 

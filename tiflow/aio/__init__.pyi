@@ -15,6 +15,7 @@ from tiflow.client.options import (
 )
 from tiflow.client.results import Result
 from tiflow.rpc.channel import TIMEOUT_S
+from tiflow.spec.attempts import JobErrors, TaskAttempts
 from tiflow.spec.model import JobSpec
 from tiflow.spec.views import (
     Checkpoint,
@@ -140,6 +141,10 @@ class Client:
         """Yield the recorded ends of tasks up to now, the oldest first."""
     async def failures(self, id: str, *, limit: int = 10) -> tuple[Result, ...]:
         """Return the first tasks of a job that failed after their last retry, with their errors. Raises NotFound."""
+    async def errors(self, id: str) -> JobErrors:
+        """Return the failed tasks of a job, grouped by their errors. Raises NotFound."""
+    async def attempts(self, id: str, index: int = 0, *, group: str = "main") -> TaskAttempts:
+        """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
     async def tasks(self, id: str, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states."""
     def logs(

@@ -51,6 +51,7 @@ from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.tls import Tls
+from tiflow.spec.attempts import JobErrors, TaskAttempts
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import command
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Work, advertised
@@ -605,6 +606,14 @@ class Client:
             for index in range(row.start, row.stop)
         )
         return tuple(islice(each, limit))
+
+    def errors(self, id: str) -> JobErrors:
+        """Return the failed tasks of a job, grouped by their errors. Raises NotFound."""
+        return self._masters.call(api.GetErrors(id))
+
+    def attempts(self, id: str, index: int = 0, *, group: str = "main") -> TaskAttempts:
+        """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
+        return self._masters.call(api.GetAttempts(id, group, index))
 
     def tasks(self, id: str, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states.

@@ -25,6 +25,10 @@ from tiflow.errors import TaskStopped as TaskStopped
 from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
+from tiflow.spec.attempts import Attempt as Attempt
+from tiflow.spec.attempts import ErrorGroup as ErrorGroup
+from tiflow.spec.attempts import JobErrors as JobErrors
+from tiflow.spec.attempts import TaskAttempts as TaskAttempts
 from tiflow.spec.job_file import load_job as load_job
 from tiflow.spec.model import JobSpec as JobSpec
 from tiflow.spec.model import Limits as Limits

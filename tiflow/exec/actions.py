@@ -27,6 +27,21 @@ class Assignment(Struct, frozen=True):
         return self.spec.name
 
 
+class EndedAttempt(Struct, frozen=True):
+    """Adjacent tasks that have run, with the same end."""
+
+    assignment: Assignment
+    assigned_at: float
+    start: int
+    tasks: int
+    kind: str
+    run_us: int
+    error: str
+    exit_code: int | None
+    cpu_us: int = 0
+    memory_bytes: int = 0
+
+
 class Run(Struct, frozen=True):
     """Start tasks [start, stop) of a placement in a slot."""
 

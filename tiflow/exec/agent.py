@@ -23,9 +23,10 @@ from typing import Unpack
 
 from msgspec import Struct
 
-from tiflow.exec.actions import Action, Assignment, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.actions import Action, Assignment, EndedAttempt, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.batch_size import Key, Paces
 from tiflow.exec.outbox import Outbox, Used
+from tiflow.spec.failures import cut
 from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, Result
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
@@ -71,6 +72,7 @@ class _Batch(Struct):
 class Agent:
     def __init__(self, slots: int) -> None:
         self.outbox = Outbox()
+        self.ended: list[EndedAttempt] = []  #: for `exec.attempts`; the caller empties it
         self.lease_until = float("-inf")  #: end of the lease; no task runs after it
         self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
         self.draining = False
@@ -222,6 +224,7 @@ class Agent:
         if batch is not None and results:
             if batch.placement.ending != "forgotten":
                 self.outbox.succeeded(batch.placement.assignment.placement, batch.next, results, run_us, **used)
+            self._record(batch, len(results), "succeeded", run_us, used)
             self._advance(batch, len(results), run_us, now)
         return actions
 
@@ -233,6 +236,7 @@ class Agent:
         batch = self._batch_in(slot, number)
         if batch is not None:
             self._report(batch, batch.next, batch.next + 1, "failed", error=error, final=final, run_us=run_us, **used)
+            self._record(batch, 1, "failed", run_us, used, error)
             self._advance(batch, 1, run_us, now)
         return actions
 
@@ -243,6 +247,7 @@ class Agent:
         if batch is not None:
             kind, error = _outcome(batch, "stopped")
             self._report(batch, batch.next, batch.next + 1, kind, error=error, run_us=run_us, **used)
+            self._record(batch, 1, kind, run_us, used, error)
             self._advance(batch, 1, run_us, now)
         return actions
 
@@ -274,6 +279,7 @@ class Agent:
                 kind, text = _outcome(batch, error)
                 ran_s = now - batch.since if batch.seen and batch.current == batch.next else 0.0
                 run_us = int(ran_s * 1e6)
+                self._record(batch, 1, kind, run_us, used, text)
                 self._report(
                     batch, batch.next, batch.next + 1, kind, error=text, exit_code=exit_code, run_us=run_us, **used
                 )
@@ -292,13 +298,18 @@ class Agent:
         now: float,
         *,
         result: Result | None = None,
+        last_line: str = "",
         **used: Unpack[Used],
     ) -> list[Action]:
-        """Report the end of a command or member and free its slot. An empty `error` means success."""
+        """Report the end of a command or member and free its slot. An empty `error` means success. `last_line`:
+        of its stderr."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
             kind, text = _outcome(batch, error) if error or batch.reason else ("succeeded", "")
+            text = cut(f"{text}: {last_line}") if text and last_line else text
+            has_code = exit_code != NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
+            self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
             if kind == "succeeded" and result is not None:
                 self.outbox.succeeded(batch.placement.assignment.placement, batch.next, [result], run_us, **used)
             else:
@@ -581,6 +592,13 @@ class Agent:
                 return [Skip(slot, batch.number), Terminate(slot, batch.reason)]
             return [Kill(slot)]
         return []
+
+    def _record(
+        self, batch: _Batch, tasks: int, kind: str, run_us: int, used: Used, error: str = "", code: int | None = None
+    ) -> None:
+        if (placement := batch.placement).ending != "forgotten":
+            assigned = placement.assignment, placement.assigned_at
+            self.ended.append(EndedAttempt(*assigned, batch.next, tasks, kind, run_us, error, code, **used))
 
     def _report(
         self,

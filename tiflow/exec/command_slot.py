@@ -12,6 +12,7 @@ from msgspec import msgpack
 
 from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.actions import Run
+from tiflow.exec.last_line import LastLine
 from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.trees import make_work_dir
 from tiflow.exec.worker_resources import remove
@@ -85,6 +86,7 @@ class CommandSlot:
         self.started = started  #: s, CLOCK_BOOTTIME
         self.work_dir = f"{data_dir}/work/{token}"
         self.stdout_result: StdoutResult | None = None  #: None: stdout is not the result
+        self.last_line = LastLine()
         self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
         self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
         self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
@@ -166,6 +168,8 @@ class CommandSlot:
             return 0
         log = self._pipes[fd]
         log.write(data)
+        if log is self._logs[1]:
+            self.last_line.write(data)
         if self.stdout_result is not None and log is self._logs[0]:
             self.stdout_result.write(data)
         return len(data)

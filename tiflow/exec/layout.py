@@ -6,6 +6,7 @@
     logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
     work/…                                               working directories of running attempts
+    attempts.db                                          see `attempts`
     journal                                              see `journal`
 
 Standard library only: worker processes import this.

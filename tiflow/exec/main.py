@@ -347,7 +347,9 @@ async def _served(
 
     interceptors = tls.interceptors() if tls is not None else []
     server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
-    service = Server(uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output)
+    service = Server(
+        uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output, runner.ended_attempts
+    )
     add_ExecutorServicer_to_server(service, server)
     host = parse_address(config.advertise_addr or config.addr, "advertise-addr")[0]
     if not add_port(server, config.addr, tls, host):

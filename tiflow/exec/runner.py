@@ -14,6 +14,7 @@ from tiflow.exec import capacity, layout, member_protocol, procs, task_user
 from tiflow.exec.actions import Action, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
+from tiflow.exec.attempts import AttemptStore
 from tiflow.exec.command_slot import CannotStart, CommandSlot, StdoutResult, discard, expand_command
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.guardian_protocol import Message
@@ -54,6 +55,7 @@ class Runner:
         self.settings = settings  #: work_dir is the directory of all slots
         self.on_change: Callable[[], None] = lambda: None
         self.recent_output = RecentOutput()
+        self.ended_attempts = AttemptStore(f"{settings.data_dir}/attempts.db")
         self._guardian = guardian
         self._journal = journal
         self.cluster: dict[str, str] = {}  #: environment variables with which tasks find their cluster
@@ -98,6 +100,9 @@ class Runner:
                     self._killed.clear()
                     self._killing = asyncio.get_running_loop().create_task(self._kill_all())
         self._journal.keep(self.agent.outbox)  # before the reports are sent, and with one write for all actions
+        if self.agent.ended:
+            self.ended_attempts.add(self.cluster.get("TIFLOW_CLUSTER_ID", ""), self.agent.ended, now())
+            self.agent.ended.clear()
         self._set_timer()
         self.on_change()
 
@@ -161,6 +166,7 @@ class Runner:
         if not groups:
             self.end_jobs(job_uids)
             self.recent_output.forget(job_uids)
+            self._run_in_background(self.ended_attempts.forget(job_uids))
         asyncio.get_running_loop().run_in_executor(None, self._remove_jobs, job_uids, groups)
 
     def end_jobs(self, job_uids: Sequence[int]) -> None:
@@ -189,6 +195,7 @@ class Runner:
             self._timer.cancel()
         await self._guardian.kill_all()
         self._forget_children()
+        await self.ended_attempts.flush()
 
     # ---- starting and stopping
 
@@ -398,6 +405,9 @@ class Runner:
             await asyncio.to_thread(remove, worker.work_dir)  # its files are not kept
         level = "debug" if worker.stopping else "warning"
         getattr(log, level)("worker_died", slot=slot, error=error, job=run.assignment.job_id, task=running)
+        # after a signal, the last line is the end of the traceback that faulthandler writes
+        if "status" in message and os.WIFEXITED(message["status"]) and (line := worker.last_line(running)):
+            error = f"{error}: {line}"
         await worker.keep_files()
         worker.close()
         discard(worker.work_dir)
@@ -427,8 +437,12 @@ class Runner:
         run_us = int((ended - command.started) * 1e6)
         used = Used(cpu_us=message.get("cpu_us", 0), memory_bytes=message.get("memory_bytes", 0))
         self._release_child(message["token"])
-        number = command.run.number
-        self.do(self.agent.command_ended(slot, number, exit_code, error, final, run_us, now(), result=result, **used))
+        number, line = command.run.number, command.last_line.text() if exit_code else ""
+        self.do(
+            self.agent.command_ended(
+                slot, number, exit_code, error, final, run_us, now(), result=result, last_line=line, **used
+            )
+        )
 
     async def _member_ended(self, slot: int, member: CommandSlot, message: Message) -> None:
         ended = now()
@@ -443,6 +457,7 @@ class Runner:
         if member.end is None:
             member.note(f"tiflow: {last.error}")
         member.close()
+        line = member.last_line.text() if member.end is None and exit_code > 0 else ""
         if error:
             self._log_failure(member.run, error)
         run_us = int((ended - member.started) * 1e6)
@@ -451,7 +466,9 @@ class Runner:
         exit_code = exit_code if member.end is None else 0
         number = member.run.number
         self.do(
-            self.agent.command_ended(slot, number, exit_code, error, final, run_us, ended, result=last.result, **used)
+            self.agent.command_ended(
+                slot, number, exit_code, error, final, run_us, ended, result=last.result, last_line=line, **used
+            )
         )
 
     def _log_failure(self, run: Run, error: str) -> None:

@@ -13,6 +13,7 @@ from tiflow import shared_store
 from tiflow.config.settings import ExecutorConfig
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec import layout, logs, outputs, task_user
+from tiflow.exec.attempts import AttemptStore
 from tiflow.exec.members import Members
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.log import recent_lines
@@ -44,12 +45,14 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         runs: Callable[[int, str, int, int], bool],
         members: Members,
         recent: RecentOutput,
+        attempts: AttemptStore,
     ) -> None:
         self._uid = uid
         self._config = config
         self._data_dir = data_dir
         self._recent = recent
         self._runs = runs
+        self._attempts = attempts
         self._members = members
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="tiflow-items")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
@@ -64,6 +67,13 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     async def AskMember(self, request: pb.AskMemberRequest, context: _Context) -> pb.AskMemberReply:
         try:
             return await self._members.ask(request)
+        except TiflowError as error:
+            await status.abort(context, error)
+
+    async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
+        await self._check_uid(context)
+        try:
+            return pb.Chunk(data=await self._attempts.read(request))
         except TiflowError as error:
             await status.abort(context, error)
 

@@ -22,6 +22,7 @@ from tiflow.exec import functions, layout, logs, outputs, procs, streams, worker
 from tiflow.exec.actions import Assignment, Run
 from tiflow.exec.command_slot import discard
 from tiflow.exec.guardian_client import GuardianClient
+from tiflow.exec.last_line import LastLine
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.worker import Settings
 from tiflow.spec.model import Call, Limits, Python
@@ -61,6 +62,7 @@ class WorkerProcess:
         self._log_bytes_max = settings.log_bytes_max
         self._logs: dict[str, logs.BoundedLog] = {}  #: by stream, of the task `_logged_index`
         self._logged_index = -1  #: task whose logs are open; -1: none
+        self._last_line = LastLine()  #: of that task
         self._sending: asyncio.Task[None] | None = None
         self.sock, process_end = socket.socketpair()
         self.sock.setblocking(False)
@@ -194,7 +196,9 @@ class WorkerProcess:
             return
         if position[0] != self._logged_index:
             self._close_logs()
-            self._logged_index = position[0]
+            self._logged_index, self._last_line = position[0], LastLine()
+        if stream == "stderr":
+            self._last_line.write(data)
         if stream not in self._logs:
             task = self.run.assignment
             path = logs.log_path(self._data_dir, task.job_uid, task.group, self._logged_index, task.attempt, stream)
@@ -203,6 +207,10 @@ class WorkerProcess:
         self._logs[stream].write(data)
         if isinstance(self.run.assignment.spec.work, Call):  # a client may show it
             self._recent.add(self.run.assignment.job_uid, self.run.assignment.group, self._logged_index, stream, data)
+
+    def last_line(self, index: int | None) -> str:
+        """Return the last line of stderr of the current task."""
+        return self._last_line.text() if index == self._logged_index else ""
 
     def _close_logs(self) -> None:
         for log in self._logs.values():

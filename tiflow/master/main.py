@@ -20,6 +20,7 @@ from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
 from tiflow.master.archive import Archive
+from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
@@ -304,6 +305,7 @@ class _Master:
             self.service,
             self.read_relay,
             framework,
+            AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
             cluster,
             self.storage,
         )

@@ -18,7 +18,6 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
-from tiflow.master.task_list import list_tasks
 from tiflow.master.views import check_task, first_error, job_info
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
@@ -53,7 +52,6 @@ from tiflow.spec.views import (
     JobStory,
     JobUpdate,
     PoolInfo,
-    TaskInfo,
     TaskStep,
 )
 
@@ -158,7 +156,7 @@ class Service(StateReader):
         leader = self.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
         waiting += [one.summary for one in await self._explain(job)] if leader else []
-        self._record_wait(request.waiter, job.uid)
+        self.record_wait(request.waiter, job.uid)
         return replace(
             info,
             error=error,
@@ -198,9 +196,9 @@ class Service(StateReader):
         return JobStory(tuple([TaskStep(*astuple(step)) async for step in in_slices(steps)]), story.omitted)
 
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
-        self._record_wait(request.waiter, request.uid)
+        self.record_wait(request.waiter, request.uid)
         async for update in Watch(self, request).updates():
-            self._record_wait(request.waiter, update.job.uid)
+            self.record_wait(request.waiter, update.job.uid)
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
@@ -279,12 +277,7 @@ class Service(StateReader):
             await self.change(command, request.id)
         return job_info(*await self.find(self.state, request.id, request.uid))
 
-    async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
-        state, job = await self.find(await self.read(), request.id)
-        self._record_wait(request.waiter, job.uid)
-        return await list_tasks(state, job, request)
-
-    def _record_wait(self, task: api.Task | None, job_uid: int) -> None:
+    def record_wait(self, task: api.Task | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
         tasks wait."""
         if task is not None and job_uid in self.state.job_ids:
@@ -298,7 +291,7 @@ class Service(StateReader):
 
     async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
         uid, drop = request.uid, request.drop
-        self._record_wait(request.waiter, uid)
+        self.record_wait(request.waiter, uid)
         group = replace(request.group, retry=request.group.retry.with_defaults(self._retry))
         command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
         leader = self.leader

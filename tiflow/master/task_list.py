@@ -9,7 +9,7 @@ from tiflow.master.offload import offload
 from tiflow.master.views import check_task
 from tiflow.rpc import api
 from tiflow.sched.dependencies import why_not
-from tiflow.sched.model import Job, Story, TaskState, group_spec
+from tiflow.sched.model import Executor, Job, Story, TaskState, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.story import last_steps
 from tiflow.sched.views import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
@@ -22,10 +22,12 @@ ITEM_CHARS = 200  #: shown of an item
 TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
 
 
-async def list_tasks(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
+async def list_tasks(
+    state: State, job: Job, request: api.ListTasks, executors: dict[str, Executor]
+) -> list[TaskInfo]:
     """Return a page. A thread computes it from a copy of the job. Raises InvalidArgument, NotFound."""
     copy = state.copy_of(job, from_row=max(0, job.result_rows - ROWS_SEARCHED_MAX))
-    copy.executors = state.executors.copy() if copy.placements else {}
+    copy.executors = executors.copy()  # the state of an archived job has none
     return await offload(lambda: _page(copy, job, request))
 
 
@@ -48,6 +50,12 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
         for index in range(ranges.start, ranges.stop):
             key = (ranges.group, index)
             step, row = steps.get(key), rows.get(key)
+            attempt, name, error = ranges.attempt, executor.name if executor else "", ""
+            if step is not None:
+                attempt, name, error = step.attempt, step.executor, step.reason
+            elif row is not None and row.outcome == ranges.state:
+                ran_on = state.executors.get(row.executor)
+                attempt, name, error = row.attempt, ran_on.name if ran_on else "", row.error
             if row is not None and not (row.cpu_us or row.memory_bytes):
                 row = None  # there are no measurements
             reason = reasons.get(ranges.group, "")
@@ -56,10 +64,10 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                     group=ranges.group,
                     index=index,
                     state=ranges.state,
-                    attempt=step.attempt if step is not None else ranges.attempt,
-                    executor=step.executor if step is not None else executor.name if executor else "",
+                    attempt=attempt,
+                    executor=name,
                     address=executor.address if executor else "",
-                    reason=reason or (step.reason if step is not None else ""),
+                    reason=reason or error,
                     cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
                     memory_bytes=None if row is None else row.memory_bytes or None,
                     item=items[index - ranges.start] if items else "",

@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_ar
 from msgspec import Meta, Struct, msgpack
 
 from tiflow.errors import Internal, InvalidArgument
+from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record, share_defaults
@@ -175,6 +176,33 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     start: Count = 0
     limit: Count = 100
     waiter: Task | None = None
+
+
+class GetAttempts(Request[TaskAttempts], frozen=True):
+    reads = True
+    id: Text
+    group: Text
+    index: Count
+
+
+class GetErrors(Request[JobErrors], frozen=True):
+    reads = True
+    id: Text
+
+
+class GetTimeline(Request[Timeline], frozen=True):
+    reads = True
+    id: Text
+    from_ms: Count = 0
+    to_ms: Count = 0  #: 0: no end
+    limit: Annotated[int, Meta(ge=1, le=ATTEMPTS_MAX)] = ATTEMPTS_MAX
+
+
+class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
+    reads = True
+    name: Text
+    start: tuple[Count, Count] = (0, 0)  #: placement and index
+    limit: Count = 100
 
 
 class RerunLost(Request[JobInfo], frozen=True):

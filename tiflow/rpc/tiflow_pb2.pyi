@@ -456,6 +456,34 @@ class FetchRequest(_message.Message):
     file: str
     def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., file: _Optional[str] = ...) -> None: ...
 
+class AttemptsRequest(_message.Message):
+    __slots__ = ("cluster_id", "job_uid", "executor", "tasks", "from_ms", "to_ms", "limit")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    JOB_UID_FIELD_NUMBER: _ClassVar[int]
+    EXECUTOR_FIELD_NUMBER: _ClassVar[int]
+    TASKS_FIELD_NUMBER: _ClassVar[int]
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    job_uid: int
+    executor: str
+    tasks: _containers.RepeatedCompositeFieldContainer[GroupRange]
+    from_ms: int
+    to_ms: int
+    limit: int
+    def __init__(self, cluster_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., executor: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[GroupRange, _Mapping]]] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class GroupRange(_message.Message):
+    __slots__ = ("group", "start", "stop")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    start: int
+    stop: int
+    def __init__(self, group: _Optional[str] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ...) -> None: ...
+
 class StoredRequest(_message.Message):
     __slots__ = ("task", "url", "size_bytes", "sha256")
     TASK_FIELD_NUMBER: _ClassVar[int]

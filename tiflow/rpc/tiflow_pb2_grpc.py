@@ -166,6 +166,11 @@ class ExecutorStub:
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
                 _registered_method=True)
+        self.Attempts = channel.unary_unary(
+                '/tiflow.v1.Executor/Attempts',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+                _registered_method=True)
 
 
 class ExecutorServicer:
@@ -240,6 +245,13 @@ class ExecutorServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Attempts(self, request, context):
+        """Ended attempts of a job on this executor: a msgpack array of spec.attempts.Attempt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ExecutorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -292,6 +304,11 @@ def add_ExecutorServicer_to_server(servicer, server):
                     servicer.AskMember,
                     request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.FromString,
                     response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.SerializeToString,
+            ),
+            'Attempts': grpc.unary_unary_rpc_method_handler(
+                    servicer.Attempts,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -565,6 +582,33 @@ class Executor:
             '/tiflow.v1.Executor/AskMember',
             tiflow_dot_rpc_dot_tiflow__pb2.AskMemberRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.AskMemberReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Attempts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tiflow.v1.Executor/Attempts',
+            tiflow_dot_rpc_dot_tiflow__pb2.AttemptsRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options,
             channel_credentials,
             insecure,

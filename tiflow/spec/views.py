@@ -257,6 +257,9 @@ class TaskInfo(Struct, frozen=True):
     cpu_s: float | None = None
     memory_bytes: int | None = None  #: highest resident memory of that attempt or batch; None if unknown
     item: str = ""  #: item of the task as text, shortened; "" if there is none, or if it is a Python object
+    duration_ms: float | None = None  #: run time of an ended task, or the average of its batch; None if unknown
+    exit_code: int | None = None  #: of an ended command; -N if signal N killed it; None if unknown
+    missing: str = ""  #: why these two are unknown, for example because the executor is gone
 
 
 class JobEvent(Struct, frozen=True):

@@ -8,9 +8,10 @@ from msgspec.structs import asdict, fields
 
 from tiflow.clock import SystemClock
 from tiflow.rpc import api
+from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import bulk, cluster, downloads, engine, jobs, logs, results
+from tiflow.web import attempts, bulk, cluster, downloads, engine, jobs, logs, results
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 PREFIX = "/api/v1/"
@@ -62,6 +63,10 @@ ROUTES = (
     direct("POST", "jobs/{id}/resume", "submitter", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "submitter", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     Route("GET", "jobs/{id}/tasks", "viewer", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
+    Route("GET", "jobs/{id}/tasks/{group}/{index}", "viewer", "Get a task and its attempts", attempts.get_task,
+          TaskAttempts),
+    direct("GET", "jobs/{id}/errors", "viewer", "Group failed tasks by their errors", api.GetErrors),
+    direct("GET", "jobs/{id}/timeline", "viewer", "List attempts by time, merged where dense", api.GetTimeline),
     Route("GET", "jobs/{id}/events", "viewer", "List the history of a job", jobs.list_events, jobs.Events, Page),
     Route("GET", "jobs/{id}/checkpoints", "viewer", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
           Page),
@@ -92,6 +97,8 @@ ROUTES = (
     Route("POST", "executors/register", "admin", "Not supported", cluster.register_executor, None, errors=(501,),
           converts_body=True),
     Route("GET", "executors/{name}", "viewer", "Get an executor", cluster.get_executor, engine.Executor),
+    Route("GET", "executors/{name}/tasks", "viewer", "List the tasks that are placed there", attempts.list_placed,
+          attempts.PlacedTasks, Page),
     Route("GET", "executors/{name}/log", "admin", "Read the end of its own log", downloads.executor_log,
           (downloads.TEXT,), errors=(409, 410)),
     direct("POST", "executors/{name}/drain", "operator", "Place no more tasks there", api.DrainExecutor, (429,)),

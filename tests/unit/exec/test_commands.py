@@ -34,7 +34,7 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
     await leader.until(lambda: len(leader.ends()) == 2)
 
     assert leader.ends()[1, 0].kind == "succeeded"
-    assert (leader.ends()[1, 1].error, leader.ends()[1, 1].exit_code) == ("exit code 1", 1)
+    assert (leader.ends()[1, 1].error, leader.ends()[1, 1].exit_code) == ("exit code 1: oops", 1)
     assert (executor.data_dir / "logs/1/g/0.1.out").read_text() == "0 {index} 0 j7 m0\n"
     assert (executor.data_dir / "logs/1/g/1.1.out").read_text() == '1 {"k":1} 1 j7 m1\n'
     assert (executor.data_dir / "logs/1/g/1.1.err").read_text() == "oops\n"

@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow.cli.job import control, output, status, submission
+from tiflow.cli.job import control, failures, output, status, submission
 
 
 @click.group(
@@ -13,6 +13,7 @@ from tiflow.cli.job import control, output, status, submission
         status.list_,
         status.get,
         status.tasks,
+        failures.errors,
         status.explain,
         status.events,
         status.story,

@@ -90,8 +90,7 @@ def get(job_id: str, master_addrs: str | None, as_json: bool) -> None:
 def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | None, as_json: bool) -> None:
     """List the tasks of a job.
 
-    Short Python tasks are measured in batches and show an equal share. For commands that succeeded, `tiflow job get`
-    shows the totals per group.
+    Short Python tasks are measured in batches and show an equal share.
 
     \b
     Example: tiflow job tasks nightly --start 500 --limit 20
@@ -102,7 +101,7 @@ def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | N
         print_json(rows)
         return
     print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "CPU", "MEMORY", "REASON"),
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "TOOK", "CPU", "MEMORY", "REASON"),
         [
             (
                 one.group,
@@ -111,6 +110,7 @@ def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | N
                 one.state,
                 one.attempt or "-",
                 one.executor or "-",
+                "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
                 "-" if one.cpu_s is None else span(one.cpu_s),
                 "-" if one.memory_bytes is None else size(one.memory_bytes),
                 one.reason or "-",

@@ -13,6 +13,7 @@ from tiflow.cli.common import (
     print_json,
     print_table,
 )
+from tiflow.cli.job.failures import summary
 from tiflow.cli.job.output import open_results, write_results
 from tiflow.cli.job.text import cell, verdict
 
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
 
 SHOWN_RESULTS = 10
-SHOWN_FAILURES = 5
 
 
 @click.command()
@@ -66,7 +66,8 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
         else:
             if results_file is None:
                 _show_results(client, info, {group.name for group in spec.groups if _has_results(group)})
-            _show_failures(client, info)
+            for line in summary(client, info) if info.failed else ():
+                echo(line, err=True)
         echo(verdict(info), err=True)
     return 0 if info.state == "Finished" else 1
 
@@ -171,20 +172,6 @@ def _show_results(client: "Client", info: "JobInfo", groups: set[str]) -> None:
     total = sum(group.total for group in info.groups if group.name in groups)
     if total > SHOWN_RESULTS:
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
-
-
-def _show_failures(client: "Client", info: "JobInfo") -> None:
-    if not info.failed:
-        return
-    failures = client.failures(info.id, limit=SHOWN_FAILURES)
-    for one in failures:
-        (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
-        item = f" ({cell(task.item)})" if task.item else ""
-        echo(f"{one.group}/{one.index}{item} failed in attempt {one.attempt}: {one.error.strip()}", err=True)
-    if info.failed > SHOWN_FAILURES:
-        echo(f"… {info.failed} tasks failed; `tiflow job results {info.id}` shows their errors", err=True)
-    for one in failures[:1]:
-        echo(f"output: `tiflow job logs {info.id} --task {one.group}/{one.index}`", err=True)
 
 
 def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:

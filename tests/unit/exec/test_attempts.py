@@ -1,0 +1,40 @@
+"""The record of attempts on an executor."""
+
+from pathlib import Path
+
+from msgspec import msgpack
+
+from tiflow.exec.actions import Assignment, EndedAttempt
+from tiflow.exec.attempts import AttemptStore
+from tiflow.exec.last_line import LastLine
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.model import Command, GroupSpec
+
+ASSIGNMENT = Assignment(1, "j", 7, GroupSpec(name="main", work=Command(("false",)), count=1), 0, 1, 1)
+
+
+async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_its_limit(tmp_path: Path):
+    async def kept(cluster_id: str) -> list[int]:
+        request = pb.AttemptsRequest(cluster_id=cluster_id, job_uid=7, to_ms=1 << 53, limit=5_000)
+        return sorted(one["index"] for one in msgpack.decode(await store.read(request)))
+
+    (path := tmp_path / "attempts.db").write_bytes(b"damaged" * 1_000)
+    store = AttemptStore(str(path), bytes_max=1 << 20)
+    for _ in range(2):
+        store.add("c", [EndedAttempt(ASSIGNMENT, 0, at, 1, "failed", 5, "x" * 999, 1) for at in range(5_000)], 1)
+        await store.flush()
+
+    assert path.stat().st_size <= 1 << 20
+    assert (await kept("c"))[-1_500:] == list(range(3_500, 5_000))
+    assert await kept("another cluster") == []
+    await store.forget([7])
+    assert await kept("c") == []
+
+
+def test_the_last_line_is_short_and_printable():
+    line = LastLine()
+    for part in (b"10 %\r\x1b[31mno \xc3", b"\xa4\x00\xff\x1b[0m\r\n \n"):
+        line.write(part)
+    assert line.text() == "no ä \ufffd"
+    line.write(b"x" * 100_000)
+    assert line.text() == "x" * 199 + "…"

@@ -1,0 +1,69 @@
+"""Shows why tasks have failed."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common import client_options, connect, echo, print_json
+from tiflow.cli.job.text import cell
+from tiflow.errors import FailedPrecondition
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.spec.attempts import ErrorGroup
+    from tiflow.spec.views import JobInfo
+
+SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
+
+
+@click.command()
+@click.argument("job_id", metavar="ID")
+@client_options
+def errors(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+    """Show the failed tasks of a job, grouped by error.
+
+    \b
+    Example: tiflow job errors nightly
+    """
+    with connect(master_addrs) as client:
+        found = client.errors(job_id)
+    if as_json:
+        print_json(found)
+        return
+    for one in found.errors:
+        echo(f"{_headline(one)}\nfirst: {one.group}/{one.index}{_example(one)}")
+    if found.omitted:
+        echo(f"… and {found.omitted} more; see `tiflow job results {job_id}`")
+    elif not found.errors:
+        echo(f"job {job_id} has no failed tasks")
+
+
+def summary(client: "Client", info: "JobInfo") -> Iterator[str]:
+    """Yield the lines with which `job run` ends if tasks have failed."""
+    try:
+        shown = client.errors(info.id).errors[:SHOWN_ERRORS]
+    except FailedPrecondition:  # masters of the previous release
+        yield from (f"{one.group}/{one.index}: {one.error}" for one in client.failures(info.id, limit=SHOWN_ERRORS))
+        return
+    for one in shown:
+        (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
+        item = f" ({cell(task.item)})" if task.item else ""
+        yield f"{_headline(one)}\nfirst: {one.group}/{one.index}{item}{_example(one)}"
+    if (more := info.failed - sum(one.count for one in shown)) > 0:
+        yield f"… and {more} more; see `tiflow job errors {info.id}`"
+    for one in shown[:1]:
+        yield f"output: `tiflow job logs {info.id} --task {one.group}/{one.index}`"
+
+
+def _headline(one: "ErrorGroup") -> str:
+    most = list(one.executors.items())[:SHOWN_EXECUTORS]
+    places = [f"{count} on {name}" for name, count in most]
+    if others := one.count - sum(count for _, count in most):
+        places.append(f"{others} on others")
+    where = ", ".join(places) if len(most) > 1 else f"{'all ' * (one.count > 1)}on {most[0][0]}"
+    return f"{one.count} \N{MULTIPLICATION SIGN} {one.message}, {where}"
+
+
+def _example(one: "ErrorGroup") -> str:
+    return f": {one.example.strip()}" if one.example.strip() != one.message else ""

@@ -1,0 +1,27 @@
+"""The routes for attempts that do more than pass on a request."""
+
+from msgspec import Struct
+
+from tiflow.errors import NotFound
+from tiflow.rpc import api
+from tiflow.spec.attempts import PlacedTask, TaskAttempts
+from tiflow.web.route import Call
+
+
+class PlacedTasks(Struct, frozen=True):
+    tasks: tuple[PlacedTask, ...]
+    next_page_token: str
+
+
+async def get_task(call: Call) -> TaskAttempts:
+    index = call.path["index"]
+    if not (index.isascii() and index.isdigit() and len(index) <= 15):
+        raise NotFound(f"task {index[:40]} not found; tasks are numbered from 0")
+    return await call.ask(api.GetAttempts(call.path["id"], call.path["group"], int(index)))
+
+
+async def list_placed(call: Call) -> PlacedTasks:
+    start = call.position(tuple[api.Count, api.Count], (0, 0))
+    tasks = await call.ask(api.ListExecutorTasks(call.path["name"], start, call.query.size))
+    is_full = len(tasks) == call.query.size
+    return PlacedTasks(tasks, call.page_token((tasks[-1].placement, tasks[-1].index + 1)) if is_full else "")
