@@ -198,6 +198,7 @@ async def _serve(
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox_kind != sandbox.NONE)
     )
+    await guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
     labels = {versions.LABEL: versions.PYTHON, "sandbox": sandbox_kind}
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()

@@ -7,7 +7,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -208,11 +207,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def first_child(pid: int) -> int:
-    """Wait for the child, because an executor has its session before all its helpers have started."""
-    children, deadline_s = Path(f"/proc/{pid}/task/{pid}/children"), time.monotonic() + 20
-    while not (pids := children.read_text().split()) and time.monotonic() < deadline_s:
-        time.sleep(0.01)
-    return int(pids[0])
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
 @dataclass
