@@ -88,13 +88,15 @@ class ProcessMetrics:
     def __init__(self) -> None:
         self._started_s = time.time()
         self._lag = Histogram()
+        self.lag_s = 0.0  #: the newest sample
 
     async def measure_lag(self) -> None:
         """Measure how late a timer of the event loop is, until canceled."""
         while True:
             due_s = time.monotonic() + LAG_INTERVAL_S
             await asyncio.sleep(LAG_INTERVAL_S)
-            self._lag.observe(time.monotonic() - due_s)
+            self.lag_s = max(0.0, time.monotonic() - due_s)
+            self._lag.observe(self.lag_s)
 
     def write(self, page: Page) -> None:
         page.histogram("tiflow_loop_lag_seconds", "Delay of a timer of the event loop", self._lag)

@@ -82,7 +82,7 @@ def read(ask: Ask) -> None:
     assert ids(state="failed") == ["failed"]
     assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):
-        for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory):
+        for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
         for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, "main", 0)):

@@ -24,6 +24,7 @@ from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
+from tiflow.master.feed import Feed, Status
 from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
@@ -110,10 +111,12 @@ class _Master:
         self.proposer = Proposer(self.raft, self.machine, self.clock)
         self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
+        self.feed = Feed(self.machine, self.service.archived, self._feed_status)
         self.monitoring = Monitoring(
             self.raft,
             self.machine,
             self.service,
+            self.feed,
             metadata=self._metadata_state,
             differs=lambda: self.comparison.difference is not None,
             clocks_ms=self.clock.offsets_ms,
@@ -165,7 +168,7 @@ class _Master:
             stack.push_async_callback(self._transfer_leadership)
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.monitoring.run())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
-            background += map(asyncio.create_task, (self.copy.run(), self.values.run()))
+            background += map(asyncio.create_task, (self.copy.run(), self.values.run(), self.feed.run()))
             background.append(asyncio.create_task(self.raft.watch_address()))
             background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
@@ -309,6 +312,7 @@ class _Master:
             cluster,
             self.storage,
         )
+        api.subscribe = self.feed.subscribe
         self.raft.add_to_server(server)
         callers = Callers(self.tls, [member.address for member in self.members])
         server.add_generic_rpc_handlers((ClientServer(api, callers, self.monitoring.grpc),))
@@ -359,6 +363,9 @@ class _Master:
             node.leader_contact_ms,
             self.raft.is_leader,
         )
+
+    def _feed_status(self) -> Status:
+        return Status(self._position().leader, self.monitoring.lag_ms, self.service.unhealthy_executors())
 
     def _metadata_state(self) -> dict[str, Any]:
         return self.storage.status() or {"state": "restoring" if self.service.restoring else "not leading"}

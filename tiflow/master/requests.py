@@ -38,6 +38,8 @@ class Api:
     """Dispatches each request to the service method with its name in lower case: `cancel_job(request, caller)`.
     `leader` raises NotLeader if this master is not the leader."""
 
+    subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
+
     def __init__(self, name: str, leader: Callable[[], object], channels: Channels, *services: object) -> None:
         self._name = name
         self._leader = leader

@@ -18,6 +18,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.requests import Caller
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
+from tiflow.master.task_list import get_grid
 from tiflow.master.views import check_task, first_error, job_info
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
@@ -276,6 +277,9 @@ class Service(StateReader):
         if not runs_again(self.state, command):
             await self.change(command, request.id)
         return job_info(*await self.find(self.state, request.id, request.uid))
+
+    async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
+        return await get_grid(*await self.find(await self.read(), request.id), request.group)
 
     def record_wait(self, task: api.Task | None, job_uid: int) -> None:
         """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many

@@ -2,6 +2,7 @@
 scheduling no longer than one."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Iterable
 from time import perf_counter
 from typing import TypeVar
@@ -10,6 +11,7 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 SLICE_S = 0.001
+SHARED_MAX = 25  #: callers that are woken for one shared slice
 
 _locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
@@ -29,3 +31,33 @@ async def in_slices(items: Iterable[T]) -> AsyncGenerator[T, None]:
         if perf_counter() > until_s:
             await next_turn()
             until_s = perf_counter() + SLICE_S
+
+
+class SharedTurns:
+    """For many callers with little work each. A turn for each of them would keep all other readers waiting."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waking: asyncio.Task[None] | None = None
+        self._until_s = 0.0
+
+    async def wait(self) -> None:
+        """Wait for a slice that has time left."""
+        add = self._waiting.append
+        while True:
+            add(future := asyncio.get_running_loop().create_future())
+            if self._waking is None or self._waking.done():
+                self._waking = asyncio.create_task(self._wake())
+            await future
+            self._until_s = self._until_s or perf_counter() + 2 * SLICE_S
+            if perf_counter() < self._until_s:
+                return
+            add = self._waiting.appendleft
+
+    async def _wake(self) -> None:
+        while self._waiting:
+            await next_turn()
+            self._until_s = 0.0
+            for _ in range(min(SHARED_MAX, len(self._waiting))):
+                if not (future := self._waiting.popleft()).done():
+                    future.set_result(None)

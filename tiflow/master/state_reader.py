@@ -74,6 +74,13 @@ class StateReader:
         sessions = self._leader.sessions if self._leader is not None else {}
         return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
 
+    def unhealthy_executors(self) -> dict[str, str] | None:
+        """Return the reasons by name; None on a follower."""
+        if self._leader is None:
+            return None
+        sessions = ((name, self._leader.sessions.get(uid)) for name, uid in self.state.names.items())
+        return {name: session.unhealthy for name, session in sessions if session and session.unhealthy}
+
     def begin_read(self) -> ReadStart:
         """See `RaftNode.begin_read`."""
         return self._raft.begin_read()

@@ -1,5 +1,7 @@
 """Pages of the list of tasks of a job."""
 
+import gzip
+
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
@@ -9,6 +11,7 @@ from tiflow.master.offload import offload
 from tiflow.master.views import check_task
 from tiflow.rpc import api
 from tiflow.sched.dependencies import why_not
+from tiflow.sched.grid import chunks_of, grid
 from tiflow.sched.model import Executor, Job, Story, TaskState, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.story import last_steps
@@ -74,6 +77,17 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
                 )
             )
     return page
+
+
+async def get_grid(state: State, job: Job, name: str) -> tuple[int, bytes]:
+    """See `api.GetGrid`. Raises InvalidArgument, NotFound."""
+    names = list(state.group_names.get(job.uid, ()))
+    if not name and len(names) != 1:
+        raise InvalidArgument(f"group: is required; job {job.id} has {', '.join(names[:20]) or 'none'}")
+    check_task(state, job, name := name or names[0], -1)
+    copy, group = state.copy_of(job, from_row=job.result_rows), state.groups[job.uid, name]
+    chunks = grid(copy, group, chunks_of(0, group.count))
+    return group.count, await offload(lambda: gzip.compress(b"".join(chunks), 6, mtime=0))
 
 
 def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> list[Tasks]:

@@ -169,6 +169,14 @@ class WatchJob(Request[JobUpdate], frozen=True):
     uncommitted: bool = False  #: whether small results are also sent before they are committed; needs `uid`
 
 
+class GetGrid(Request[tuple[int, bytes]], frozen=True):
+    """Return the number of tasks of a group, and their states (`sched/grid.py`) as gzip."""
+
+    reads = True
+    id: Text
+    group: Text = ""
+
+
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     reads = True
     id: Text

@@ -121,14 +121,16 @@ class Machine:
         state: Read-only. Do not store a reference to it, because `restore` replaces it.
         on_archived: Receives each change to the archive of the masters, with its number.
         on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
-        before_commit: Receives the changes of each accepted command before they are written. It must only read.
+        before_commit: Receive the changes of each accepted command before they are written. They must only read.
+        on_restored: Is called when a snapshot has replaced the state.
     """
 
     def __init__(self) -> None:
         self.state = State()
         self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
         self.on_changed: Callable[[int], None] = lambda uid: None
-        self.before_commit: Callable[[Draft, AnyCommand], None] = lambda draft, command: None
+        self.before_commit: list[Callable[[Draft, AnyCommand], None]] = []
+        self.on_restored: Callable[[], None] = lambda: None
 
     def apply(self, entry: bytes) -> list[Reply]:
         """Apply one log entry. Return one reply per command; errors are replies, too.
@@ -164,6 +166,7 @@ class Machine:
             raise UnreadableEntry(f"this snapshot is damaged or needs a newer tiflow: {error}") from error
         _check_known(state.format)
         self.state = state
+        self.on_restored()
 
     def digest(self) -> str:
         """Return a hash of the whole state, equal on all masters at the same revision. O(n), for tests and tools."""
@@ -213,7 +216,8 @@ def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
             clear_newer_fields(record, state.format)
     for number, change in enumerate(draft.archived, state.archived + 1):
         machine.on_archived(number, change)
-    machine.before_commit(draft, command)
+    for observer in machine.before_commit:
+        observer(draft, command)
     state.commit(draft)
     state.digest = next_digest(state, draft)
     for uid in draft.changed_jobs():

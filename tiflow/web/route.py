@@ -39,6 +39,8 @@ log = structlog.get_logger()
 class Master(Protocol):
     """What routes can use. `by` is the name of the caller. Requests take the same way as those from gRPC."""
 
+    subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
+
     async def ask(self, request: api.Request[T], by: str) -> T: ...
 
     def stream(self, request: api.Request[T], by: str) -> AsyncGenerator[T, None]: ...

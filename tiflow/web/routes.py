@@ -11,7 +11,7 @@ from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import attempts, bulk, cluster, downloads, engine, jobs, logs, results
+from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, results
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 PREFIX = "/api/v1/"
@@ -68,6 +68,8 @@ ROUTES = (
     direct("GET", "jobs/{id}/errors", "viewer", "Group failed tasks by their errors", api.GetErrors),
     direct("GET", "jobs/{id}/timeline", "viewer", "List attempts by time, merged where dense", api.GetTimeline),
     Route("GET", "jobs/{id}/events", "viewer", "List the history of a job", jobs.list_events, jobs.Events, Page),
+    Route("GET", "jobs/{id}/grid", "viewer", "Get the states of all tasks of a group", events.get_grid,
+          (events.GRID,), events.GridQuery),
     Route("GET", "jobs/{id}/checkpoints", "viewer", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
           Page),
     direct("GET", "jobs/{id}/explain", "viewer", "Explain why tasks wait", api.ExplainJob, key="groups"),
@@ -112,5 +114,7 @@ ROUTES = (
     direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
     direct("GET", "cluster", "viewer", "Get an overview of the cluster", api.ClusterStatus),
     Route("GET", "cluster/backup", "admin", "Download a backup", downloads.backup, (downloads.ZIP,)),
+    Route("GET", "events", "viewer", "Follow changes; needs no leader", events.subscribe, (events.EVENTS,),
+          events.Subscription),
 )
 # fmt: on

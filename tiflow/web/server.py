@@ -123,6 +123,12 @@ class _Connection(H11Protocol):
         if self._open:
             self.transport.abort()
 
+    def shutdown(self) -> None:
+        if self.cycle is not None and self.cycle.response_started and not self.cycle.response_complete:
+            self.abort()  # a stream may never end
+        else:
+            super().shutdown()
+
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         if certificate := transport.get_extra_info("peercert"):

@@ -42,7 +42,7 @@ class Counted(Cluster):
     def __init__(self) -> None:
         super().__init__()
         self.work = WorkMetrics(lambda: True)
-        self.machine.before_commit = self.work.count
+        self.machine.before_commit.append(self.work.count)
 
     def scrape(self) -> dict[str, float]:
         page = Page()
@@ -143,7 +143,8 @@ async def test_a_scrape_of_a_large_cluster_takes_less_than_5_ms(tmp_path):
     leader = SimpleNamespace(sessions=sessions, wall_ms=int, lease_age_s=lambda: leases.age_s(3.0))
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
     service = SimpleNamespace(leader=leader)
-    monitoring = Monitoring(raft, cluster.machine, service, metadata=dict, differs=bool, clocks_ms=dict)
+    feed = SimpleNamespace(subscribers=0, resets=0)
+    monitoring = Monitoring(raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks_ms=dict)
     await raft.start()
     times_s = []
     for _ in range(20):

@@ -14,6 +14,7 @@ from tiflow import __version__
 from tiflow.errors import NotLeader
 from tiflow.log import dropped_lines
 from tiflow.master.cluster import CLOCKS_SHOWN_MAX
+from tiflow.master.feed import Feed
 from tiflow.master.leader import Leader
 from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
@@ -42,6 +43,7 @@ class Monitoring:
         raft: RaftNode,
         machine: Machine,
         service: Service,
+        feed: Feed,
         *,
         metadata: Callable[[], dict[str, Any]],
         differs: Callable[[], bool],
@@ -50,6 +52,7 @@ class Monitoring:
         self._raft = raft
         self._machine = machine
         self._service = service
+        self._feed = feed
         self._metadata = metadata
         self._differs = differs
         self._clocks_ms = clocks_ms
@@ -58,7 +61,11 @@ class Monitoring:
         self._process = ProcessMetrics()
         self._refusals = Counter(dict.fromkeys(refusals.FILTERS, 0))
         self._work = WorkMetrics(lambda: raft.is_leader)
-        machine.before_commit = self._work.count
+        machine.before_commit.append(self._work.count)
+
+    @property
+    def lag_ms(self) -> int:
+        return round(self._process.lag_s * 1_000)
 
     def routes(self) -> list[Route]:
         return [
@@ -127,6 +134,8 @@ class Monitoring:
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.lease_age_s())
         self._write_clocks(page, leader)
         page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
+        page.gauge("tiflow_events_subscribers", "Open event streams", self._feed.subscribers)
+        page.counter("tiflow_events_resets_total", "Resets sent to event streams", self._feed.resets)
         page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
         self.http.write(page)
         self._process.write(page)
