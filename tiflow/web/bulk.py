@@ -36,6 +36,8 @@ async def change_jobs(call: Call) -> BulkResult:
     bulk: Bulk = call.body
     if bool(bulk.ids) == (bulk.filter is not None):
         raise InvalidArgument("body: must have either ids or filter")
+    if bulk.filter == JobFilter():
+        raise InvalidArgument("filter: is empty, and would match all jobs; name their states if you mean that")
     if bulk.filter is not None and bulk.expect is None and not call.query.dry_run:
         raise InvalidArgument("expect: is missing; count the jobs with ?dry_run=true, and pass their number")
     result = BulkResult(list(dict.fromkeys(bulk.ids)) if bulk.filter is None else await _ids(call, bulk.filter), {})

@@ -11,7 +11,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Framework, JobSpec, Selector
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
-from tiflow.web.route import Parameters
+from tiflow.web.route import BODY_VALUES_MAX, Parameters
 
 OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
@@ -102,6 +102,8 @@ def master_view(info: MasterInfo) -> Master:
 
 def spec_of(job: EngineJob) -> JobSpec:
     """Raises InvalidArgument."""
+    if sum(map(job.config.count, b",[{")) > BODY_VALUES_MAX:  # base64 has hidden them from the check of the body
+        raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values")
     try:
         text = job.config.decode()
         config = json.decode(text) if text.lstrip().startswith("{") else tomllib.loads(text)

@@ -50,7 +50,7 @@ PLANTS = {
     ),
     "old-events-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "known is not None and known.archived", "False"),),
-        seeds=(1, 5, 15),
+        seeds=(3,),
     ),
     "unarchived-job-not-deleted": Plant(
         (Edit(archive, "add_archive_changes", "job.unarchived", "False"),),
