@@ -6,6 +6,7 @@ import pytest
 from msgspec import msgpack
 
 from tiflow.errors import InvalidArgument
+from tiflow.master.attempts import AttemptService
 from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
 from tiflow.master.read_relay import ReadRelay
@@ -59,7 +60,7 @@ def test_exactly_these_methods_write():
 def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
     handler = next(
         getattr(desk, method_name(kind))
-        for desk in (Service, FrameworkService, ClusterService, StorageService, ReadRelay)
+        for desk in (Service, FrameworkService, ClusterService, StorageService, ReadRelay, AttemptService)
         if hasattr(desk, method_name(kind))
     )
     (promised,) = get_args(kind.__orig_bases__[0])
