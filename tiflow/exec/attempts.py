@@ -93,6 +93,15 @@ class AttemptStore:
             with suppress(Unavailable):
                 await asyncio.shield(self._run(lambda db: self._write(db, rows)))  # a reader may be canceled
 
+    async def close(self) -> None:
+        await self.flush()
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
+
+    def _disconnect(self) -> None:
+        if self._db is not None:
+            self._db.close()
+            self._db = None
+
     async def _write_soon(self) -> None:
         while self._pending:
             await asyncio.sleep(WRITE_S)
@@ -111,9 +120,7 @@ class AttemptStore:
                 return work(self._db)
         except (sqlite3.Error, OSError, OverflowError) as error:
             log.warning("attempts_unavailable", throttle="attempts", path=self._path, error=str(error))
-            if self._db is not None:
-                self._db.close()
-                self._db = None
+            self._disconnect()
             if type(error) is sqlite3.DatabaseError:  # damaged, for example by a power failure
                 with suppress(OSError):
                     os.unlink(self._path)

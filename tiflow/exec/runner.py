@@ -195,7 +195,7 @@ class Runner:
             self._timer.cancel()
         await self._guardian.kill_all()
         self._forget_children()
-        await self.ended_attempts.flush()
+        await self.ended_attempts.close()
 
     # ---- starting and stopping
 

@@ -29,6 +29,7 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
     assert await kept("another cluster") == []
     await store.forget([7])
     assert await kept("c") == []
+    await store.close()
 
 
 def test_the_last_line_is_short_and_printable():
