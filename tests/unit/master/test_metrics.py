@@ -1,6 +1,6 @@
 """What the leader counts, and what a scrape costs."""
 
-import time
+import cProfile
 from types import SimpleNamespace
 
 import pytest
@@ -131,12 +131,13 @@ def test_projects_have_few_series_whose_increase_is_exact():
     assert increase == 120
 
 
-async def test_a_scrape_of_a_large_cluster_takes_less_than_5_ms(tmp_path):
+async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
+    """Counts calls, because times depend on the machine. `make bench-web` measures the time."""
     cluster, leases = Cluster(), Leases(5.0)
-    job, executor, state = cluster.submit(), cluster.register(), cluster.state
+    executor, state = cluster.register(), cluster.state
     state.executors = {name: replace(executor, uid=name, name=name) for name in map(str, range(1_000))}
     state.rebuild_indexes()
-    state.jobs = dict.fromkeys(map(str, range(100_000)), job)
+    state.jobs = None  # any access fails
     state.usage = {str(number): Usage(1, 1) for number in range(state.limits.projects_max)}
     leases.begin_term(state, 0.0)
     sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
@@ -146,18 +147,14 @@ async def test_a_scrape_of_a_large_cluster_takes_less_than_5_ms(tmp_path):
     feed = SimpleNamespace(subscribers=0, resets=0)
     monitoring = Monitoring(raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks_ms=dict)
     await raft.start()
-    times_s = []
-    for _ in range(20):
-        began_s = time.thread_time()
+    with cProfile.Profile() as profile:
         text = await monitoring.scrape()
-        times_s.append(time.thread_time() - began_s)
     await raft.stop()
 
     found = samples(text)
-    print(f"{min(times_s) * 1_000:.1f} ms, {len(found)} series")
     assert (found['slots{state="free"}'], found["session_lease_age_seconds_max"]) == (2_000, 3)
     assert len(found) < 1_300
-    assert min(times_s) < 0.005
+    assert sum(entry.callcount for entry in profile.getstats()) < 30_000
 
 
 async def test_metrics_of_members_are_grouped_and_escaped():
