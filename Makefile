@@ -38,6 +38,10 @@ check: dev-setup  ## Check style, formatting, types and import directions
 	$(PY) -m mypy
 	.venv/bin/lint-imports
 
+.PHONY: web-check
+web-check:  ## Check the names and types in the JavaScript of the dashboard (npm)
+	npx --yes --package typescript@5.9.3 tsc --project tests/dashboard/tsconfig.json
+
 .PHONY: fmt
 fmt: dev-setup  ## Format the code and fix what the linter can fix
 	$(PY) -m ruff format .
@@ -161,6 +165,10 @@ bench-meta: dev-setup  ## Measure checkpoints: writes per second to the masters,
 .PHONY: proto
 proto: dev-setup  ## Generate the gRPC code from the .proto files
 	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. --grpc_python_out=. $(PROTOS)
+
+.PHONY: web-vendor
+web-vendor:  ## Download and check the libraries of the dashboard, and write them to tiflow/web/static/vendor (npm)
+	$(PYTHON) scripts/web-vendor.py
 
 .PHONY: lock
 lock: dev-setup  ## Pin all dependencies, with hashes

@@ -10,12 +10,13 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from tests.cluster.harness import SLOWDOWN
 from tests.cluster.many_jobs import COPIES, ROWS
 from tests.hostile import probe
 from tiflow.rpc import api
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Selector
 
-STEP_S_MAX = 0.025  #: CPU time: 10 ms with a margin for slow machines; one pass over all jobs takes 250 ms
+STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
 PATCH = """
 from tests.cluster import many_jobs; many_jobs.install()
 from tests.hostile import probe; probe.install("step", 0.001)
@@ -85,8 +86,10 @@ def read(ask: Ask) -> None:
         for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):
             ask(kind(id))
         ask(api.ListTasks(id, limit=1_000))
+        ask(api.ListTasks(id, states=("failed",)))
         for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, "main", 0)):
             ask(request)
+    ask(api.GetOverview())
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
@@ -97,6 +100,8 @@ def change_jobs(ask: Ask) -> None:
     ask(api.SubmitJob(JobSpec("new", (NOWHERE,)), *token()))
     for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
         ask(kind("new"))
+    for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):
+        ask(request)
     ask(api.RerunLost("large", ask(api.RetryJob("large", token()[0])).uid, 0, 0, others_from=0))
     ask(api.CancelJob("large"))
 

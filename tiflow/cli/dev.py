@@ -10,7 +10,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+import webbrowser
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -55,6 +57,7 @@ DESCRIPTION = "dev.json"  #: exists while the cluster is running
     help="First port to use; 0: any free ports. Default: 10240 and others, replaced if in use.",
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
+@click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser.")
 @click.option("--json", "as_json", is_flag=True, help="Print addresses and pids as JSON when the cluster is ready.")
 def dev(
     data_dir: str | None,
@@ -63,6 +66,7 @@ def dev(
     slots: int,
     port_base: int | None,
     job_types: str,
+    opens: bool,
     as_json: bool,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C or SIGTERM, for development and tests.
@@ -75,7 +79,7 @@ def dev(
 
     \b
     Examples:
-      tiflow dev
+      tiflow dev --open
       tiflow dev --masters 1 --executors 4 --slots 2 --data-dir ./dev
     """
     if masters % 2 == 0:
@@ -98,6 +102,8 @@ def dev(
             print_json(cluster.describe())
         else:
             _welcome(cluster)
+        if opens:  # some browsers return only when they are closed
+            threading.Thread(target=_open_browser, args=(cluster.dashboard,), daemon=True).start()
         while not stop.asked:
             cluster.report_ended()
             time.sleep(POLL_S)
@@ -134,6 +140,10 @@ class Cluster:
     @property
     def master_addrs(self) -> str:
         return ",".join(child.addr for child in self.children if child.kind == "master")
+
+    @property
+    def dashboard(self) -> str:
+        return f"http://{self.children[0].http}/"
 
     def start(self) -> None:
         for child in self.children:
@@ -208,6 +218,7 @@ class Cluster:
         """Return the content of dev.json."""
         return {
             "master_addrs": self.master_addrs,
+            "dashboard": self.dashboard,
             "masters": [
                 {"name": child.name, "addr": child.addr, "http": child.http, "pid": _pid(child)}
                 for child in self.children
@@ -346,6 +357,11 @@ def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
 
 
+def _open_browser(url: str) -> None:
+    if not webbrowser.open(url):
+        echo(f"--open: no browser was found; open {url} yourself, or set BROWSER", err=True)
+
+
 def _welcome(cluster: Cluster) -> None:
     print_table(
         ("NAME", "GRPC", "HTTP", "PID"),
@@ -369,6 +385,7 @@ def _welcome(cluster: Cluster) -> None:
     echo(
         f"""
 The cluster is ready.
+Dashboard:      {cluster.dashboard}
 Data and logs:  {cluster.directory}
 REST API:       http://{http}/api/v1/jobs
 Health:         http://{http}/readyz

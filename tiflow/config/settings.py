@@ -139,6 +139,7 @@ class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unkno
     #: host names by which clients may call the REST API, besides localhost and those of the masters
     allowed_hosts: tuple[str, ...] = ()
     metrics_addr: str = ""  #: a second address, with only health and metrics; "": none
+    cluster_name: str = ""  #: shown on each page of the dashboard
 
 
 class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

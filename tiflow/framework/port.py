@@ -32,6 +32,7 @@ RESERVED_ROUTES: Final = frozenset(
     {
         "cancel",
         "checkpoints",
+        "clone",
         "errors",
         "events",
         "explain",

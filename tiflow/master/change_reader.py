@@ -65,6 +65,8 @@ class ChangeReader:
             kind, _, name = topic.partition(":")
             if kind == "grid":
                 keys += await self._grid_keys(name, after, archived)
+            elif kind == "revision":
+                keys.append((self._machine.state.revision, kind, "", "", 0))
             elif kind != "job":
                 for table in ("jobs",) if kind == "jobs" else ("executors", "loads"):
                     changed = islice(self.changes.since(after, table), EVENTS_MAX + 1)
@@ -125,7 +127,9 @@ class ChangeReader:
 
 
 def _event(state: State, key: _Key) -> dict[str, Any] | None:
-    _, kind, id, name, chunk = key
+    revision, kind, id, name, chunk = key
+    if kind == "revision":
+        return {kind: revision}
     job, executor = state.jobs.get(id), state.executors.get(id)
     if kind == "jobs":
         return {"job": job_view(job_info(state, job))} if job else {"deleted_job": id}

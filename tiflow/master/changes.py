@@ -36,7 +36,7 @@ class Changes:
         self._periods = deque([_Period(machine.state.revision, 0.0)])  #: the newest first
         self.snapshots = 0  #: how often the state was replaced
         machine.before_commit.append(self._note)
-        machine.on_restored = self._forget
+        machine.on_restored.append(self._forget)
 
     @property
     def known_after(self) -> int:

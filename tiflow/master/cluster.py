@@ -14,6 +14,7 @@ from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFoun
 from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
 from tiflow.master.leases import margin_s
+from tiflow.master.monitoring.activity import Activity
 from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
@@ -80,6 +81,7 @@ class ClusterService:
         clocks: Clocks,
         storage: StorageService,
         upgrade_timer: UpgradeTimer,
+        activity: Activity,
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -94,6 +96,7 @@ class ClusterService:
         self._difference = difference
         self._clocks = clocks
         self._storage = storage
+        self._activity = activity
         self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self._ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
@@ -188,8 +191,13 @@ class ClusterService:
         state = await self._jobs.read()
         leader = self._jobs.reading_leader
         sessions, now_ms = (leader.sessions, self._proposer.now_ms()) if leader else ({}, state.now_ms)
+        ages_ms, failed = leader.lease_ages_ms() if leader else {}, self._activity.failures(self._clocks.own.now_ms())
         return [
-            executor_info(state, executor, sessions.get(executor.uid), now_ms)
+            replace(
+                executor_info(state, executor, sessions.get(executor.uid), now_ms),
+                lease_age_ms=ages_ms.get(executor.uid),
+                failed_last_hour=failed[executor.uid],
+            )
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]
 
@@ -235,6 +243,7 @@ class ClusterService:
             missing=self._storage.missing(),
             restoring=self._jobs.restoring,
             format=FORMAT,
+            leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._clocks.own.now_ms(),
             master_clocks_ms=self._clocks.offsets_ms(),

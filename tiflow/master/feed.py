@@ -11,7 +11,8 @@ from tiflow.master.change_reader import ChangeReader, Reset
 from tiflow.sched.machine import Machine
 from tiflow.sched.state import State
 
-TICK_S = 0.25
+TICK_S, POLL_S = 0.25, 0.025
+QUIET_S = 0.5  #: time between ticks while nothing is committed
 COMMENT_S = 15.0
 READ_S_MAX = 10.0
 CATCH_UP_S = 10.0  #: a revision that a master with a leader does not reach in this time is from another cluster
@@ -38,6 +39,8 @@ class Feed:
         self.changes = self._reader.changes
         self.subscribers = 0
         self.resets = 0
+        self._tick: asyncio.Task[None] | None = None
+        self._ticked = (0, 0.0)  #: revision and time of the last tick that had changes
 
     async def run(self) -> None:
         while True:
@@ -71,7 +74,7 @@ class Feed:
                     part += b"event: status\ndata: %b\n\n" % json.encode(status)
                 if part:
                     yield part
-                await next_tick()
+                await self._next_tick()
         finally:
             self.subscribers -= 1
 
@@ -88,7 +91,18 @@ class Feed:
         revision = self._machine.state.revision
         return revision, b"event: reset\nid: %d\ndata: %b\n\n" % (revision, json.encode({"reason": reason}))
 
+    async def _next_tick(self) -> None:
+        """All subscribers wake together, so that they share their events."""
+        if self._tick is None or self._tick.done():
+            self._tick = asyncio.create_task(self._wait_for_change())
+        await asyncio.shield(self._tick)
 
-async def next_tick() -> None:
-    """All subscribers wake together, so that they share their events."""
-    await asyncio.sleep(-monotonic() % TICK_S + 0.002)  # timers may be a millisecond early
+    async def _wait_for_change(self) -> None:
+        """The first change after a pause is sent at once. Polling adds nothing to the time of `apply`."""
+        (revision, at_s), until_s = self._ticked, monotonic() + QUIET_S
+        await asyncio.sleep(at_s + TICK_S - monotonic())
+        while self._machine.state.revision == revision:
+            if monotonic() >= until_s:
+                return
+            await asyncio.sleep(POLL_S)
+        self._ticked = self._machine.state.revision, monotonic()

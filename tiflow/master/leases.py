@@ -114,6 +114,10 @@ class Leases:
         """Return the longest time since a lease was renewed; 0 if there is none."""
         return now_s - min([lease.renewed_s for lease in self._leases.values()], default=now_s)
 
+    def ages_ms(self, now_s: float) -> dict[str, int]:
+        """Return the time since each lease was renewed, by the uid of its executor."""
+        return {uid: round((now_s - lease.renewed_s) * 1_000) for uid, lease in self._leases.items()}
+
     def expired(self, now_s: float) -> list[tuple[str, int]]:
         """Return (uid, incarnation) of the leases that have expired. They can no longer be renewed."""
         if now_s < self._next_s:

@@ -29,6 +29,7 @@ from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.monitoring.service import Monitoring
+from tiflow.master.overview import OverviewService
 from tiflow.master.proposer import Proposer
 from tiflow.master.read_relay import ReadRelay
 from tiflow.master.relay import Relay
@@ -55,6 +56,7 @@ from tiflow.rpc.tls import Tls, add_port
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
+from tiflow.web.dashboard import dashboard_routes
 from tiflow.web.guard import Guard
 from tiflow.web.members import MemberRoutes
 from tiflow.web.route import Position
@@ -163,6 +165,7 @@ class _Master:
             self.values.open()
             await stack.enter_async_context(self._serve_grpc(server))
             rest = api_routes(self.api, MemberRoutes(lambda: self.machine.state, self.channels), self._position)
+            rest += dashboard_routes(self.api, self.config.http.cluster_name)
             await stack.enter_async_context(self._serve_web(metrics_listener, [], METRICS_CONNECTIONS_MAX))
             web = await stack.enter_async_context(self._serve_web(listener, rest, self.budget.http))
             stack.push_async_callback(self._transfer_leadership)
@@ -293,6 +296,7 @@ class _Master:
             clocks=self.clock,
             storage=self.storage,
             upgrade_timer=self.upgrade_timer,
+            activity=self.monitoring.activity,
         )
         self.upgrade = cluster.upgrade
         others = [member for member in self.members if member.address != self.config.advertise_addr]
@@ -309,6 +313,7 @@ class _Master:
             self.read_relay,
             framework,
             AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
+            OverviewService(self.service, self.monitoring.activity, self.clock.own.now_ms, self.storage.status),
             cluster,
             self.storage,
         )

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 
 from msgspec.structs import astuple, replace
 
-from tiflow.errors import NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.ids import is_new_id
 from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
@@ -20,6 +20,7 @@ from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.task_list import get_grid
 from tiflow.master.views import check_task, first_error, job_info
+from tiflow.master.wait_reasons import Reason, WaitReasons
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
@@ -69,6 +70,7 @@ class Service(StateReader):
         self._proposer = proposer
         self._retry = retry
         self._submitting = 0
+        self._reasons = WaitReasons()
 
     # ---- jobs
 
@@ -93,6 +95,13 @@ class Service(StateReader):
             return job
         finally:
             self._submitting -= 1
+
+    async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
+        _, job = await self.find(await self.read(), request.id)
+        if job.spec.open and not job.spec.framework:
+            raise FailedPrecondition(f"job {job.id} is a pool, whose calls come from its program; run that again")
+        spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
+        return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
         command = SubmitJob(self.with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
@@ -179,7 +188,14 @@ class Service(StateReader):
         return reasons
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
-        return await list_jobs(await self.read(), self.archive, request)
+        page = await list_jobs(await self.read(), self.archive, request)
+        reasons = await self.wait_reasons(page.jobs)
+        jobs = (replace(job, waiting=(reasons[job.uid].text,)) if job.uid in reasons else job for job in page.jobs)
+        return replace(page, jobs=tuple(jobs))
+
+    async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
+        """See `WaitReasons.of`. A follower knows none."""
+        return await self._reasons.of(jobs, leader.placing.explain) if (leader := self.reading_leader) else {}
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self.find(await self.read(), request.id)

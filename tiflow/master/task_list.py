@@ -1,6 +1,7 @@
 """Pages of the list of tasks of a job."""
 
 import gzip
+from itertools import islice
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from tiflow.master.offload import offload
 from tiflow.master.views import check_task
 from tiflow.rpc import api
 from tiflow.sched.dependencies import why_not
-from tiflow.sched.grid import chunks_of, grid
+from tiflow.sched.grid import chunks_of, grid, ranges_in
 from tiflow.sched.model import Executor, Job, Story, TaskState, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.story import last_steps
@@ -41,7 +42,14 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     if request.start and not group:
         names = ", ".join(one.name for one in groups[:20])
         raise InvalidArgument(f"start = {request.start}: needs a group; job {job.id} has {names}")
-    found = task_ranges(state, job, group, request.start, min(request.limit or 100, LIST_MAX))
+    limit = min(request.limit or 100, LIST_MAX)
+    if request.states:
+        check_task(state, job, group, request.start)
+        whole = state.groups[job.uid, group]
+        matching = ranges_in(state, whole, request.states, request.start)
+        found = list(islice((task for run in matching for task in task_states(state, whole, *run)), limit))
+    else:
+        found = task_ranges(state, job, group, request.start, limit)
     specs = {row.name: group_spec(job, row) for row in groups}
     ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
     rows = newest_rows(state, job, ended)

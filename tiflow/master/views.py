@@ -202,6 +202,11 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
         excluded_ms=state.excluded_ms(executor, now_ms),
         clock_offset_ms=session.clock_offset_ms if session is not None else 0,
         relay=session.relay if session is not None else "",
+        requested={
+            resource: sum(need * tasks for need, tasks in load.items())
+            for resource, load in state.loads.get(executor.uid, {}).items()
+        },
+        gone_at_ms=None if executor.alive else executor.ended_at_ms,
     )
 
 

@@ -7,6 +7,8 @@ handling of a node, core.py the Raft algorithm.
 import asyncio
 import contextlib
 import random
+import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -82,6 +84,7 @@ class RaftNode(Driver):
         self._snapshot_waiting: list[asyncio.Future[int]] = []
         self._led_term = 0  # newest term whose leader this member has known
         self.leader_changes = 0
+        self.leaders: deque[tuple[int, str, int]] = deque(maxlen=10)  #: term, name, and Unix time in ms; for people
         self.commit_seconds = Histogram()
 
     # ---- requests
@@ -334,6 +337,7 @@ class RaftNode(Driver):
         if term != self._led_term and core.leader_name is not None:
             self.leader_changes += self._led_term > 0
             self._led_term = term
+            self.leaders.append((term, core.leader_name, time.time_ns() // 1_000_000))
         if self._snapshot_waiting and not self._snapshots.saving:
             waiting, self._snapshot_waiting = self._snapshot_waiting, []
             for future in waiting:

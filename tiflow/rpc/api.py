@@ -18,6 +18,7 @@ from tiflow.errors import Internal, InvalidArgument
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
+from tiflow.spec.overview import Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.views import (
     Checkpoint,
@@ -74,6 +75,15 @@ class SubmitJob(Request[JobInfo], frozen=True):
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
     waiter: Task | None = None
+
+
+class CloneJob(Request[JobInfo], frozen=True):
+    """Submit the description and the items of a job again, under another id."""
+
+    id: Text
+    new_id: Text
+    token: Text
+    token_at_ms: AtMs
 
 
 class CheckJob(Request[JobInfo], frozen=True):
@@ -184,6 +194,7 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     start: Count = 0
     limit: Count = 100
     waiter: Task | None = None
+    states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks of `group` in these states; (): all
 
 
 class GetAttempts(Request[TaskAttempts], frozen=True):
@@ -481,6 +492,10 @@ class RaftSnapshot(Request[int], frozen=True):
 
 
 class ClusterStatus(Request[ClusterInfo], frozen=True):
+    reads = True
+
+
+class GetOverview(Request[Overview], frozen=True):
     reads = True
 
 

@@ -1,11 +1,13 @@
 """The states of all tasks of a group, in 4 bits each. The lower half of a byte comes first."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 
 from tiflow.sched.model import CHUNK_TASKS, Ended, Group, Placement
 from tiflow.sched.state import State
 
 WAITING, PLACED, RUNNING, SUCCEEDED, FAILED, CANCELED, SKIPPED, RETRY = range(8)
+_STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped", "waiting")
 
 
 def chunks_of(start: int, stop: int) -> range:
@@ -24,6 +26,16 @@ def grid(state: State, group: Group, chunks: range) -> Iterator[bytes]:
     for number in chunks:
         ended = state.ended.get((group.uid, group.name, number), Ended())
         yield _chunk(group, number * CHUNK_TASKS, ended, placements.get(number, []))
+
+
+def ranges_in(state: State, group: Group, states: Collection[str], start: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges [start, stop) of the tasks from `start` on that are in one of these states."""
+    runs = re.compile(f"[x{''.join(str(code) for code, name in enumerate(_STATES) if name in states)}]+")
+    numbers = chunks_of(start, group.count)
+    for number, cells in zip(numbers, grid(state, group, numbers), strict=True):
+        first, digits = number * CHUNK_TASKS, cells[::-1].hex()[::-1]
+        for run in runs.finditer(digits, max(0, start - first), group.count - first):
+            yield first + run.start(), first + run.end()
 
 
 def _chunk(group: Group, start: int, ended: Ended, placements: list[Placement]) -> bytes:

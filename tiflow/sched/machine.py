@@ -122,7 +122,7 @@ class Machine:
         on_archived: Receives each change to the archive of the masters, with its number.
         on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
         before_commit: Receive the changes of each accepted command before they are written. They must only read.
-        on_restored: Is called when a snapshot has replaced the state.
+        on_restored: Are called when a snapshot has replaced the state.
     """
 
     def __init__(self) -> None:
@@ -130,7 +130,7 @@ class Machine:
         self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
         self.on_changed: Callable[[int], None] = lambda uid: None
         self.before_commit: list[Callable[[Draft, AnyCommand], None]] = []
-        self.on_restored: Callable[[], None] = lambda: None
+        self.on_restored: list[Callable[[], None]] = []
 
     def apply(self, entry: bytes) -> list[Reply]:
         """Apply one log entry. Return one reply per command; errors are replies, too.
@@ -166,7 +166,8 @@ class Machine:
             raise UnreadableEntry(f"this snapshot is damaged or needs a newer tiflow: {error}") from error
         _check_known(state.format)
         self.state = state
-        self.on_restored()
+        for restored in self.on_restored:
+            restored()
 
     def digest(self) -> str:
         """Return a hash of the whole state, equal on all masters at the same revision. O(n), for tests and tools."""

@@ -74,7 +74,7 @@ class JobInfo(Struct, frozen=True):
     submitted_at_ms: Millis = 0  #: time of the submission
     started_at_ms: Millis | None = None  #: time of the first placement of a task; None before that
     ended_at_ms: Millis | None = None  #: end of the job; None before that
-    waiting: tuple[str, ...] = ()  #: reasons why tasks wait; only from `Client.get`
+    waiting: tuple[str, ...] = ()  #: reasons why tasks wait; in lists at most one, and only if no task runs
     error: str = ""  #: reason of an early failure; from `Client.get` also the error of the first failed task
     dropped: GroupProgress = GroupProgress()  #: tasks of a pool whose results were read
     members: tuple[MemberInfo, ...] = ()  #: job master and workers of a long-running job; only from `Client.get`
@@ -332,6 +332,11 @@ class ExecutorInfo(Struct, frozen=True):
     excluded_ms: Millis = 0
     clock_offset_ms: int = 0  #: how far its clock is ahead of the leader's
     relay: str = ""  #: name of the master that relays its session, because it cannot reach the leader; "" if it can
+    requested: dict[str, int] = {}  #: resources that its placed tasks need, in the units of `capacity`
+    gone_at_ms: Millis | None = None  #: when it stopped or was lost; None if it is alive
+    lease_age_ms: Millis | None = None  #: time since its lease was renewed; None if unknown
+    #: attempts that failed there in the last hour, as far as the master has seen them; None if unknown
+    failed_last_hour: int | None = None
 
 
 class PeerInfo(Struct, frozen=True):
@@ -379,6 +384,7 @@ class MasterInfo(Struct, frozen=True):
     executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
     format: int = 0  #: newest format of the log that its release supports; 0 if it does not report it
     finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
+    leaders: tuple[tuple[int, str, Millis], ...] = ()  #: (term, name, time) of the last leaders that it has followed
 
     @property
     def reachable(self) -> bool:

@@ -10,12 +10,12 @@ from msgspec import Meta
 
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
-from tiflow.web.route import Call, Parameters, Stream
+from tiflow.web.route import Call, Parameters, Stream, accepts_gzip
 
 EVENTS, GRID = "text/event-stream", "application/octet-stream"
 TOPICS_MAX = 32
 PART_BYTES = 64 << 10
-_TOPICS = "jobs, executors, job:ID or grid:ID/GROUP"
+_TOPICS = "revision, jobs, executors, job:ID or grid:ID/GROUP"
 
 
 class Subscription(Parameters, frozen=True):
@@ -32,7 +32,7 @@ async def subscribe(call: Call) -> Stream:
     if not 0 < len(topics) <= TOPICS_MAX:
         raise InvalidArgument(f"topic: must be given 1 to {TOPICS_MAX} times, got {len(topics)}; use {_TOPICS}")
     for topic in topics:
-        if not re.fullmatch(r"jobs|executors|job:[^/,]+|grid:[^/]+/[^/,]+", topic):
+        if not re.fullmatch(r"revision|jobs|executors|job:[^/,]+|grid:[^/]+/[^/,]+", topic):
             raise InvalidArgument(f"topic = {topic[:100]!r}: must be {_TOPICS}; repeat `topic` for several")
     resumed = call.headers.get("last-event-id")  # a browser repeats its first URL
     name, after = ("Last-Event-ID", resumed) if resumed else ("after", call.query.after)
@@ -46,7 +46,7 @@ async def subscribe(call: Call) -> Stream:
 async def get_grid(call: Call) -> Stream:
     total, packed = await call.ask(api.GetGrid(call.path["id"], call.query.group))
     headers = {"tiflow-tasks": str(total), "vary": "accept-encoding"}
-    if re.search(r"gzip(?!\s*;\s*q=0(?!\.0*[1-9]))", call.headers.get("accept-encoding", "")):
+    if accepts_gzip(call.headers):
         return Stream(_parts(BytesIO(packed)), GRID, headers | {"content-encoding": "gzip"})
     return Stream(_parts(gzip.GzipFile(fileobj=BytesIO(packed))), GRID, headers)
 

@@ -19,12 +19,11 @@ from tiflow.web.errors import NotJson, error_response, request_id
 #: for probes and Prometheus, which use any name and have no certificate
 OPEN_PATHS = ("/healthz", "/readyz", "/metrics", "/metrics/jobs")
 COMMON_NAME = "common_name"  #: key in the state of a connection that has a verified client certificate
+PAGES = ("/", "/docs")  #: the only documents that may run scripts
+_PAGE_POLICY = b"default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; frame-ancestors 'none'"
 #: `sandbox` gives a page of a job master an origin of its own, so that it cannot call the API as its reader
-_ADDED_HEADERS = (
-    (b"x-content-type-options", b"nosniff"),
-    (b"content-security-policy", b"sandbox; frame-ancestors 'none'"),
-    (b"cross-origin-resource-policy", b"same-origin"),
-)
+_POLICY = b"sandbox; frame-ancestors 'none'"
+_ADDED_HEADERS = ((b"x-content-type-options", b"nosniff"), (b"cross-origin-resource-policy", b"same-origin"))
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")
 
 
@@ -41,7 +40,9 @@ class Guard:
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*message["headers"], *_ADDED_HEADERS, (b"tiflow-request-id", own_id.encode())]
+                policy = _PAGE_POLICY if scope["path"] in PAGES else _POLICY
+                own = (b"content-security-policy", policy), (b"tiflow-request-id", own_id.encode())
+                message["headers"] = [*message["headers"], *_ADDED_HEADERS, *own]
             await send(message)
 
         app, headers = self._app, Headers(scope=scope)

@@ -58,6 +58,15 @@ class TaskFilter(Page, frozen=True):
     group: str = ""
     state: tuple[Literal["waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped"], ...] = ()
     executor: str = ""
+    start: Annotated[api.Count, Meta(description="the first index; needs `group`")] = 0
+
+
+class TimesQuery(Parameters, frozen=True):
+    count: Annotated[int, Meta(ge=1, le=100)] = 10
+
+
+class Times(Struct, frozen=True):
+    times_ms: tuple[int, ...]
 
 
 class ScheduleSettings(Parameters, frozen=True):
@@ -173,6 +182,10 @@ async def put_schedule(call: Call) -> ScheduleInfo:
     return await call.ask(api.CreateSchedule(**given, spec=await _spec(call, job, "job"), token=call.token()))
 
 
+async def list_times(call: Call) -> Times:
+    return Times((await call.ask(api.GetSchedule(call.path["name"], call.query.count))).times_ms)
+
+
 async def _spec(call: Call, tree: dict[str, Any], name: str) -> JobSpec:
     def parse() -> JobSpec:
         try:
@@ -205,19 +218,20 @@ async def get_job(call: Call) -> Job:
 async def list_tasks(call: Call) -> Tasks:
     """A page has tasks of one group. Groups follow each other by name."""
     id, query = call.path["id"], call.query
-    group, start = call.position(tuple[str, api.Count], ("", 0))
+    group, start = call.position(tuple[str, api.Count], (query.group, query.start))
     totals = {one.name: one.total for one in (await call.ask(api.GetJob(id))).groups}
     if query.group and query.group not in totals:
         raise InvalidArgument(f"group = {query.group[:128]!r}: must be one of {', '.join(list(totals)[:20])}")
     names = sorted(name for name, total in totals.items() if total and name >= group and query.group in ("", name))
+    if query.start and not query.group:
+        raise InvalidArgument(f"start = {query.start}: needs a group, one of {', '.join(list(totals)[:20])}")
     if not names:
         return Tasks([], "")
-    limit = PAGE_SIZE_MAX if query.state or query.executor else query.size
-    read = await call.ask(api.ListTasks(id, names[0], start if names[0] == group else 0, limit))
-    found = [
-        one for one in read if one.state in (query.state or [one.state]) and query.executor in ("", one.executor)
-    ]
-    stop = found[query.size].index if len(found) > query.size else read[-1].index + 1
+    limit, start = PAGE_SIZE_MAX if query.executor else query.size, start if names[0] == group else 0
+    read = await call.ask(api.ListTasks(id, names[0], start, limit, states=tuple(set(query.state))))
+    found = [one for one in read if query.executor in ("", one.executor)]
+    stop = read[-1].index + 1 if len(read) == limit else totals[names[0]]
+    stop = found[query.size].index if len(found) > query.size else stop
     position = (names[0], stop) if stop < totals[names[0]] else (names[1], 0) if names[1:] else None
     return Tasks(found[: query.size], call.page_token(position) if position else "")
 

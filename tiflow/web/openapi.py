@@ -10,7 +10,7 @@ from msgspec.structs import fields
 
 from tiflow import __version__
 from tiflow.web.errors import Error
-from tiflow.web.route import Route
+from tiflow.web.route import CONSISTENCIES, Route
 from tiflow.web.routes import PREFIX, ROUTES
 
 _NAME = {"type": "string", "examples": ["example"]}
@@ -30,8 +30,8 @@ _KEY = {
 _CONSISTENCY = {
     "name": "consistency",
     "in": "query",
-    "description": "`stale`: this master answers from its own copy, even without a leader.",
-    "schema": {"enum": ["strong", "stale"], "default": "strong"},
+    "description": "`stale`: this master answers from its own copy. `available`: only if the leader does not answer.",
+    "schema": {"enum": list(CONSISTENCIES), "default": "strong"},
 }
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
@@ -18,7 +19,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from tiflow.errors import Internal, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.callers import printable
 from tiflow.toml import suggest
@@ -32,6 +33,8 @@ BODY_BYTES_MAX = 1 << 20
 BODY_VALUES_MAX = 50_000  #: commas and brackets in a body; decoding holds the GIL
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
 ANSWER_S_MAX = 45.0
+CONSISTENCIES = ("strong", "available", "stale")
+LEADER_S_MAX = 1.0  #: how long `consistency=available` waits for the leader
 
 log = structlog.get_logger()
 
@@ -96,7 +99,7 @@ class Page(Parameters, frozen=True):
         return min(self.page_size or PAGE_SIZE, PAGE_SIZE_MAX)
 
 
-class Call(Struct, frozen=True):
+class Call(Struct):
     """A request to a route."""
 
     master: Master
@@ -107,6 +110,7 @@ class Call(Struct, frozen=True):
     body: Any
     headers: Mapping[str, str]
     without_leader: bool = False  #: whether a follower answers, which does not know sessions and members
+    may_be_stale: bool = False  #: whether the follower answers if the leader does not
 
     @property
     def key(self) -> str:
@@ -114,6 +118,12 @@ class Call(Struct, frozen=True):
 
     async def ask(self, request: api.Request[T]) -> T:
         try:
+            if self.may_be_stale and not (self.without_leader or request.anywhere):
+                with suppress(TimeoutError, Unavailable, NotLeader):
+                    async with asyncio.timeout(LEADER_S_MAX):
+                        return await self.master.ask(request, self.by)
+                self.without_leader = True
+                self.master.allow_stale(True)
             return await self.master.ask(request, self.by)
         except OverflowError:  # JSON has larger numbers than msgpack
             raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
@@ -183,9 +193,10 @@ class Route(Struct, frozen=True):
 
     async def _call(self, master: Master, request: Request, is_leader: bool) -> Call:
         consistency = request.query_params.getlist("consistency") if self.method == "GET" else []
-        if consistency not in ([], ["strong"], ["stale"]):
-            raise InvalidArgument(f"consistency = {','.join(consistency)[:40]!r}: must be strong or stale")
-        master.allow_stale(is_stale := consistency == ["stale"])
+        wanted = ",".join(consistency) if consistency else "strong"
+        if wanted not in CONSISTENCIES:
+            raise InvalidArgument(f"consistency = {wanted[:40]!r}: must be strong, available or stale")
+        master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
         query, body = _query(request, self.query), _json_object(await read_body(request, BODY_BYTES_MAX))
         by = request.scope.get("state", {}).get(COMMON_NAME) or (request.client.host if request.client else "")
         return Call(
@@ -197,6 +208,7 @@ class Route(Struct, frozen=True):
             body if self.converts_body else convert(body, self.body or Parameters),
             request.headers,
             is_stale and not is_leader,
+            wanted == "available" and not is_leader,
         )
 
 
@@ -227,6 +239,10 @@ class _StreamResponse(Response):
             scope["state"][ABORT_AFTER](0)
         else:
             await send({"type": "http.response.body"})
+
+
+def accepts_gzip(headers: Mapping[str, str]) -> bool:
+    return bool(re.search(r"gzip(?!\s*;\s*q=0(?!\.0*[1-9]))", headers.get("accept-encoding", "")))
 
 
 async def read_body(request: Request, bytes_max: int) -> bytes:

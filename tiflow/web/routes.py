@@ -11,7 +11,7 @@ from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, results
+from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 PREFIX = "/api/v1/"
@@ -62,6 +62,7 @@ ROUTES = (
     direct("POST", "jobs/{id}/pause", "submitter", "Stop placing the tasks of a job", api.PauseJob),
     direct("POST", "jobs/{id}/resume", "submitter", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "submitter", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
+    direct("POST", "jobs/{id}/clone", "submitter", "Submit a job again under another id", api.CloneJob, (409, 429)),
     Route("GET", "jobs/{id}/tasks", "viewer", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
     Route("GET", "jobs/{id}/tasks/{group}/{index}", "viewer", "Get a task and its attempts", attempts.get_task,
           TaskAttempts),
@@ -82,6 +83,8 @@ ROUTES = (
     Route("POST", "schedules", "submitter", "Create a schedule", jobs.put_schedule, ScheduleInfo,
           body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
     direct("GET", "schedules/{name}", "viewer", "Get a schedule and its next times", api.GetSchedule),
+    Route("GET", "schedules/{name}/times", "viewer", "List its next times", jobs.list_times, jobs.Times,
+          jobs.TimesQuery),
     Route("PUT", "schedules/{name}", "submitter", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
           ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
     direct("DELETE", "schedules/{name}", "submitter", "Delete a schedule, but not its runs", api.DeleteSchedule),
@@ -112,7 +115,10 @@ ROUTES = (
     Route("GET", "whoami", "viewer", "Get the name and role of the caller", cluster.get_caller, cluster.Caller),
     Route("GET", "raft", "viewer", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
     direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
-    direct("GET", "cluster", "viewer", "Get an overview of the cluster", api.ClusterStatus),
+    direct("GET", "cluster", "viewer", "Get the status of the cluster", api.ClusterStatus),
+    Route("GET", "overview", "viewer", "Get health, work and problems", overview.get_overview, overview.Summary),
+    Route("GET", "search", "viewer", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
+          overview.Search),
     Route("GET", "cluster/backup", "admin", "Download a backup", downloads.backup, (downloads.ZIP,)),
     Route("GET", "events", "viewer", "Follow changes; needs no leader", events.subscribe, (events.EVENTS,),
           events.Subscription),

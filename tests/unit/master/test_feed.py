@@ -31,7 +31,7 @@ EXECUTOR_FIELDS = ("state", "running", "incarnation", "drain")
 @pytest.fixture(autouse=True)
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each tick yields a part, at once."""
-    monkeypatch.setattr(feed, "next_tick", lambda: asyncio.sleep(0))
+    monkeypatch.setattr(feed.Feed, "_next_tick", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(feed, "COMMENT_S", 0)
 
 

@@ -9,6 +9,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.master.attempts import AttemptService
 from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
+from tiflow.master.overview import OverviewService
 from tiflow.master.read_relay import ReadRelay
 from tiflow.master.requests import method_name
 from tiflow.master.service import Service
@@ -60,7 +61,15 @@ def test_exactly_these_methods_write():
 def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
     handler = next(
         getattr(desk, method_name(kind))
-        for desk in (Service, FrameworkService, ClusterService, StorageService, ReadRelay, AttemptService)
+        for desk in (
+            Service,
+            FrameworkService,
+            ClusterService,
+            StorageService,
+            ReadRelay,
+            AttemptService,
+            OverviewService,
+        )
         if hasattr(desk, method_name(kind))
     )
     (promised,) = get_args(kind.__orig_bases__[0])

@@ -53,6 +53,13 @@ def write_jobs(page: Page, state: State, wall_ms: int) -> None:
 
 
 def write_executors(page: Page, state: State, sessions: Mapping[str, Session]) -> None:
+    executors, slots = count_executors(state, sessions)
+    page.gauge("tiflow_executors", "Executors", executors, "state")
+    page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
+
+
+def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict[str, int], dict[str, int]]:
+    """Return the numbers of executors and of slots, by their states."""
     executors = {"alive": 0, "draining": 0, "drained": 0, "gone": len(state.dead)}
     slots = {"free": 0, "used": 0, "drained": 0, "unavailable": 0}
     for uid in state.names.values():
@@ -64,8 +71,7 @@ def write_executors(page: Page, state: State, sessions: Mapping[str, Session]) -
         if used < executor.slots:
             rest = "drained" if name != "alive" else "free" if session and session.takes_tasks else "unavailable"
             slots[rest] += executor.slots - used
-    page.gauge("tiflow_executors", "Executors", executors, "state")
-    page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
+    return executors, slots
 
 
 def write_metadata(page: Page, status: Mapping[str, Any]) -> None:

@@ -61,7 +61,9 @@ class Monitoring:
         self._process = ProcessMetrics()
         self._refusals = Counter(dict.fromkeys(refusals.FILTERS, 0))
         self._work = WorkMetrics(lambda: raft.is_leader)
+        self.activity = self._work.activity
         machine.before_commit.append(self._work.count)
+        machine.on_restored.append(self.activity.note_snapshot)
 
     @property
     def lag_ms(self) -> int:

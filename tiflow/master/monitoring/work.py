@@ -9,6 +9,7 @@ from typing import Any
 
 import structlog
 
+from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
 from tiflow.metrics import DURATION_S, Histogram, Page
 from tiflow.sched import commands
@@ -29,6 +30,7 @@ class WorkMetrics:
         self._is_leader = is_leader
         self._revision = 0
         self.projects = ProjectMetrics()
+        self.activity = Activity()
         self._ready_at_ms: dict[GroupKey, int] = {}  #: of waiting groups that became ready after their submission
         self._placed = 0
         self._attempts = dict.fromkeys(("succeeded", "failed", "canceled", "released", "lost"), 0)
@@ -48,10 +50,12 @@ class WorkMetrics:
 
     def count(self, draft: Draft, command: commands.AnyCommand) -> None:
         """Count the changes of a command; see `Machine.before_commit`."""
+        kind = type(command)
+        if kind is commands.TaskEvents:
+            self.activity.count(draft)
         if not self._is_leader():
             self._ready_at_ms.clear()
             return
-        kind = type(command)
         if draft.state.revision <= self._revision or kind in _OLD_JOBS:  # the repair of a state repeats commands
             return
         self._revision = draft.state.revision
@@ -76,6 +80,7 @@ class WorkMetrics:
             self._placed += tasks
             if (wait_ms := self._wait_ms(state, job, placement)) is not None:
                 self.projects.of(job.spec.project, state.now_ms).wait.observe(wait_ms / 1_000, tasks)
+                self.activity.count_wait(state.wall_ms, wait_ms, tasks)
 
     def _wait_ms(self, state: State, job: Job, placement: Placement) -> int | None:
         """Return how long the tasks of a new placement were ready; None: unknown."""

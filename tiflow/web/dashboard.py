@@ -1,0 +1,54 @@
+"""Serves the files of the dashboard. They are compressed once, and have the same ETag on all masters."""
+
+import gzip
+import hashlib
+import html
+from pathlib import Path
+
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from tiflow.errors import NotFound
+from tiflow.web.errors import error_response
+from tiflow.web.guard import PAGES
+from tiflow.web.route import Master, accepts_gzip
+
+DIRECTORY = Path(__file__).with_name("static")
+_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+
+
+class _File(Struct, frozen=True):
+    media_type: str
+    plain: bytes
+    packed: bytes
+    tag: str
+
+
+def dashboard_routes(master: Master, cluster_name: str) -> list[Route]:
+    files: dict[str, _File] = {}
+
+    async def serve(request: Request) -> Response:
+        if not files:
+            files.update(await master.compute(lambda: _read(cluster_name), ""))
+        if (file := files.get(name := request.path_params.get("name", "index.html"))) is None:
+            return error_response(NotFound(f"file {name[:200]} not found; reload the page"))
+        headers = {"etag": file.tag, "cache-control": "no-cache", "vary": "accept-encoding"}
+        if file.tag in request.headers.get("if-none-match", ""):
+            return Response(b"", 304, headers)
+        if accepts_gzip(request.headers):
+            return Response(file.packed, 200, headers | {"content-encoding": "gzip"}, file.media_type)
+        return Response(file.plain, 200, headers, file.media_type)
+
+    return [Route(path, serve) for path in (*PAGES, "/static/{name:path}")]
+
+
+def _read(cluster_name: str) -> dict[str, _File]:
+    files = {}
+    for path in DIRECTORY.rglob("*.*"):
+        data = path.read_bytes().replace(b"{cluster-name}", html.escape(cluster_name).encode())
+        tag = f'W/"{hashlib.sha256(data).hexdigest()[:16]}"'
+        file = _File(_TYPES.get(path.suffix, "text/plain"), data, gzip.compress(data, mtime=0), tag)
+        files[path.relative_to(DIRECTORY).as_posix()] = file
+    return files

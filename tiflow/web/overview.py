@@ -1,0 +1,74 @@
+"""The routes that each page of the dashboard uses."""
+
+import re
+from contextlib import suppress
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from tiflow.errors import InvalidArgument, NotFound, Unavailable
+from tiflow.rpc import api
+from tiflow.spec.overview import Overview
+from tiflow.web.cluster import Caller, Raft, get_caller, get_raft
+from tiflow.web.engine import Job, job_view
+from tiflow.web.jobs import JobFilter, find_jobs
+from tiflow.web.route import PAGE_SIZE_MAX, Call, Parameters
+
+JOBS_MAX, HITS_MAX = 6, 6
+_TASK = re.compile(r"([^/]+)(?:/(?:([^/]+)/)?([0-9]{1,9}))?")
+
+
+class Summary(Overview, frozen=True):
+    """Whether the cluster is healthy, whether work is going through, and what needs attention."""
+
+    raft: Raft
+    caller: Caller
+    newest_jobs: list[Job]
+
+
+class Search(Parameters, frozen=True):
+    q: Annotated[str, Meta(max_length=300, description="a part of a name, or a task as `JOB/[GROUP/]INDEX`")] = ""
+
+
+class Hit(Struct, frozen=True):
+    kind: Literal["job", "task", "executor", "schedule"]
+    name: str
+    state: str
+
+
+class Hits(Struct, frozen=True):
+    """A few of each kind. Jobs before the newest 1,000 are found only by their whole id."""
+
+    hits: list[Hit]
+
+
+async def get_overview(call: Call) -> Summary:
+    raft = await get_raft(call)  # first, because it waits for masters that hang
+    overview, page = await call.ask(api.GetOverview()), await call.ask(api.ListJobs(JOBS_MAX))
+    jobs = [job_view(job) for job in page.jobs]
+    return Summary(**asdict(overview), raft=raft, caller=await get_caller(call), newest_jobs=jobs)
+
+
+async def search(call: Call) -> Hits:
+    text, exact = call.query.q.strip(), []
+    if named := _TASK.fullmatch(text):
+        with suppress(NotFound, InvalidArgument, Unavailable):
+            job = await call.ask(api.GetJob(named[1]))
+            exact.append(Hit("job", job.id, job.state))
+            if named[3] and job.groups:
+                (task,) = await call.ask(api.ListTasks(job.id, named[2] or job.groups[0].name, int(named[3]), 1))
+                exact.insert(0, Hit("task", f"{job.id}/{task.group}/{task.index}", task.state))
+    page = await find_jobs(call, JobFilter(q=text), 0, PAGE_SIZE_MAX)
+    unsorted = await call.ask(api.ListExecutors())
+    executors = sorted(unsorted, key=lambda one: (one.name, one.incarnation))
+    kinds = (
+        [Hit("job", one.id, one.state) for one in page.jobs],
+        list({one.name: Hit("executor", one.name, one.state) for one in executors}.values()),
+        [
+            Hit("schedule", one.name, "paused" if one.paused else "active")
+            for one in await call.ask(api.ListSchedules())
+        ],
+    )
+    found = [hit for hits in kinds for hit in [one for one in hits if text in one.name][:HITS_MAX]]
+    return Hits(list(dict.fromkeys(exact + sorted(found, key=lambda hit: hit.name != text))))

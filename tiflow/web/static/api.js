@@ -1,0 +1,158 @@
+// Requests, and answers that stay current.
+import { signal, useLayoutEffect, useMemo, useRef } from "./vendor/preact.js";
+import { cursor, isLive, isVisible, listen } from "./live.js";
+import { setClock } from "./format.js";
+import { withQuery } from "./route.js";
+
+const TIMEOUT_MS = 10000;
+const POLL_MS = 5000;
+const BURST = 4; // reloads that may follow each other without a pause
+const PAUSE_FACTOR = 20; // after these, a view uses at most 5 % of the time of a master
+
+export const pathOf = (kind, name, rest = "") => `${kind}/${encodeURIComponent(name)}${rest && `/${rest}`}`;
+export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "available" });
+
+/** Throws an Error with `status`, which is 0 if no master has answered. */
+export async function request(url, options = {}) {
+  const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => null);
+  if (response?.ok) return response;
+  const body = await response?.json().catch(() => null);
+  const silence = `the master does not answer${options.method ? "; it may have made the change" : ""}`;
+  throw Object.assign(new Error(body?.message ?? silence), { status: body?.code ? response.status : 0 });
+}
+
+export const get = async (path) => (await request(urlOf(path))).json();
+
+const sources = new Set();
+
+/** Change something. A repeated request with the same `key` has no further effect. */
+export async function send(method, path, body = {}, key = "") {
+  const headers = { "content-type": "application/json", "idempotency-key": key };
+  const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
+  const answer = await (await request(`api/v1/${path}`, options)).json();
+  if (method !== "DELETE") for (const source of sources) if (source.topics.length) source.loadIn(0);
+  return answer;
+}
+
+function topicsOf({ job, deleted_job, grid, revision }) {
+  if (job || deleted_job) return ["jobs", `job:${deleted_job ?? job.id}`];
+  return [grid ? `grid:${grid.job}/${grid.group}` : revision ? "revision" : "executors"];
+}
+
+/**
+ * @typedef {object} Options
+ * @property {string[]} [topics] Changes after which the answer is read again.
+ * @property {(data: any, changes: any[]) => any} [patch] Applies changes at once.
+ * @property {boolean} [onlyPatch] Whether that is enough.
+ * @property {number} [everyMs] Interval for what no event reports.
+ * @property {number} [pauseMs] Shortest average time between reads.
+ * @property {(response: Response) => Promise<any>} [read] Default: as JSON.
+ * @property {boolean} [keeps] Whether the answer of the previous path is shown until the new one arrives.
+ */
+
+class Source {
+  /** @param {string} path @param {Options} options */
+  constructor(path, options, data = undefined) {
+    this.path = path;
+    this.options = options;
+    this.topics = options.topics ?? [];
+    this.state = signal({ data }); // also error, readAtMs, leader, contactMs
+    this.revision = 0; // of the answer
+    this.needed = 0; // events before this revision are not applied, so the answer must contain them
+    this.missed = null; // during a read: the messages that have arrived
+    this.dueMs = Infinity;
+    this.allowedMs = -Infinity;
+  }
+
+  start() {
+    sources.add(this);
+    const stops = [
+      listen(this),
+      isVisible.subscribe((visible) => visible && this.load()),
+      isLive.subscribe((live) => live === false && this.topics.length && this.loadIn(POLL_MS)),
+    ];
+    return () => {
+      sources.delete(this);
+      clearTimeout(this.timer);
+      for (const stop of stops) stop();
+    };
+  }
+
+  set(values) {
+    this.state.value = { ...this.state.peek(), ...values };
+  }
+
+  loadIn(delayMs = this.allowedMs - performance.now()) {
+    const dueMs = performance.now() + Math.max(0, delayMs);
+    if (dueMs >= this.dueMs || !sources.has(this)) return;
+    clearTimeout(this.timer);
+    this.dueMs = dueMs;
+    this.timer = setTimeout(() => this.load(), Math.max(0, delayMs));
+  }
+
+  async load() {
+    clearTimeout(this.timer);
+    this.dueMs = Infinity;
+    this.again = Boolean(this.missed);
+    if (this.again || !isVisible.peek()) return;
+    const { read, patch, everyMs = Infinity, pauseMs = 1000 } = this.options;
+    const beganMs = performance.now();
+    [this.missed, this.needed] = [[], this.topics.length && cursor];
+    try {
+      const response = await request(urlOf(this.path));
+      const header = (name) => decodeURIComponent(response.headers.get(`tiflow-${name}`));
+      let data = await (read ? read(response) : response.json());
+      this.revision = +header("revision");
+      for (const one of this.missed) if (one.revision > this.revision) data = patch(data, one.changes);
+      this.set({ data, error: null, readAtMs: Date.now(), leader: header("leader"), contactMs: header("contact-ms") });
+      this.again ||= this.revision < this.needed;
+    } catch (error) {
+      const isFinal = error.status >= 400 && error.status < 429;
+      this.set(isFinal ? { error, data: undefined } : { error });
+      if (!isFinal) this.loadIn(1000);
+    }
+    this.missed = null;
+    const waitMs = Math.max(pauseMs, Math.min(POLL_MS, PAUSE_FACTOR * (performance.now() - beganMs)));
+    this.allowedMs = Math.min(beganMs, Math.max(this.allowedMs, beganMs - BURST * waitMs)) + waitMs;
+    if (this.again) this.loadIn();
+    this.loadIn(this.topics.length && isLive.peek() === false ? Math.min(everyMs, POLL_MS) : everyMs);
+  }
+
+  receive({ type, body, revision }) {
+    const { patch, onlyPatch } = this.options;
+    const { data, leader } = this.state.peek();
+    if (type === "status" && leader !== undefined && leader !== body.leader) this.loadIn();
+    if (type === "status" || !this.topics.length) return;
+    if (type !== "changes") {
+      this.needed = revision;
+      if (type === "reset" || (!this.missed && this.revision < revision)) this.loadIn();
+      return;
+    }
+    const changes = body.filter((change) => topicsOf(change).some((topic) => this.topics.includes(topic)));
+    if (!changes.length || revision <= this.revision) return;
+    if (patch) this.missed?.push({ revision, changes });
+    if (patch && data) this.set({ data: patch(data, changes) });
+    if (!onlyPatch || !(data || this.missed)) this.loadIn();
+  }
+}
+
+/**
+ * Read a path of the API, and keep the answer current. If a read fails, both the last answer and the error are there.
+ * @param {string} path Nothing is read if it is empty.
+ * @param {Options} options Must not change unless `path` does.
+ * @returns {{data?: any, error?: any, readAtMs?: number}}
+ */
+export function useData(path, options = {}) {
+  const last = useRef();
+  const source = useMemo(() => new Source(path, options, options.keeps && last.current?.state.peek().data), [path]);
+  last.current = source;
+  useLayoutEffect(() => (path ? source.start() : undefined), [source]);
+  return source.state.value;
+}
+
+/** The overview, from which each page shows the health of the cluster. */
+export const overview = new Source("overview", {
+  everyMs: 3000,
+  read: (response) => response.json().then((data) => (setClock(data.now_ms), data)),
+});
+overview.start();

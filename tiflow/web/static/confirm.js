@@ -1,0 +1,66 @@
+// Every change goes through a dialog, which names what it affects and shows the outcome.
+import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
+import { capital } from "./format.js";
+import { dialog, toast } from "./ui.js";
+
+const TYPED_FROM = 100; // to stop more tasks than this, their number must be typed
+
+export function Modal({ label, children, ...attributes }) {
+  const element = useRef();
+  useLayoutEffect(() => {
+    const opened = element.current;
+    opened.showModal();
+    return () => opened.close(); // gives the focus back
+  }, []);
+  const onCancel = () => (dialog.value = null);
+  return html`<dialog ref=${element} aria-label=${label} closedby="any" onCancel=${onCancel} ...${attributes}>${children}</dialog>`;
+}
+
+function Confirm({ title, text, verb, isDangerous, stops = 0, fields = [], run, requestKey }) {
+  const [{ isBusy, error }, setState] = useState({});
+  const submit = async (event) => {
+    event.preventDefault();
+    if (isBusy) return;
+    const own = dialog.value;
+    setState({ isBusy: true });
+    try {
+      toast.value = await run(Object.fromEntries(new FormData(event.target)), requestKey);
+      if (dialog.value === own) dialog.value = null;
+    } catch ({ message }) {
+      if (dialog.value === own) setState({ error: capital(message) });
+      else toast.value = `${verb} has failed: ${message}`;
+    }
+  };
+  const typed = { label: `Type ${stops}, the number of running tasks`, pattern: `${stops}`, required: true, inputmode: "numeric" };
+  return html`<${Modal} label=${title}>
+    <form onSubmit=${submit}>
+      <h2>${title}</h2>
+      <p>${text}</p>
+      ${[...(stops > TYPED_FROM ? [typed] : []), ...fields].map(({ label, ...input }) => html`<label>${label}<input autocomplete="off" ...${input} /></label>`)}
+      ${error && html`<p class="error" role="alert">${error}</p>`}
+      <div class="actions">
+        <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>
+        <button class="button primary ${isDangerous ? "bad" : "run"}" aria-disabled=${isBusy}>${verb}</button>
+      </div>
+    </form>
+  <//>`;
+}
+
+/**
+ * @param {object} question
+ * @param {string} question.title
+ * @param {any} question.text
+ * @param {string} question.verb
+ * @param {boolean} [question.isDangerous]
+ * @param {number} [question.stops] Running tasks that the change stops.
+ * @param {object[]} [question.fields] The `label` and the attributes of each input.
+ * @param {(values: any, key: string) => Promise<string>} question.run Makes the change, and returns what happened.
+ */
+export function confirm(question) {
+  const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  dialog.value = html`<${Confirm} key=${key} requestKey=${key} ...${question} />`;
+}
+
+/** `of` names the object for screen readers, where each row has the same button. */
+export const Action = ({ text, of = "", onClick }) =>
+  html`<button class="button" aria-label=${of ? `${text} ${of}` : null} onClick=${onClick}>${text}…</button>`;

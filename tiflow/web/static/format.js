@@ -1,0 +1,68 @@
+// Numbers and times as text.
+import { effect, signal } from "./vendor/preact.js";
+
+function setting(name, usual) {
+  const value = signal(usual);
+  try {
+    value.value = localStorage.getItem(`tiflow.${name}`) ?? usual;
+    effect(() => localStorage.setItem(`tiflow.${name}`, value.value));
+  } catch {} // storage is disabled
+  return value;
+}
+
+export const zone = setting("zone", "local");
+export const theme = setting("theme", "system");
+effect(() => void (document.documentElement.dataset.theme = theme.value));
+
+/** The time of the cluster in ms, once a second. The clock of the browser may be wrong. */
+export const now = signal(Date.now());
+let offsetMs = 0;
+setInterval(() => document.hidden || (now.value = Date.now() + offsetMs), 1000);
+
+export function setClock(clusterMs) {
+  if (Math.abs(clusterMs - Date.now() - offsetMs) > 2000) offsetMs = (now.value = clusterMs) - Date.now();
+}
+
+const digits = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
+export const number = (value) => (value == null ? "unknown" : digits.format(value >= 10 ? Math.round(value) : value));
+export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const sum = (items, of = (one) => one) => items.reduce((total, one) => total + (of(one) ?? 0), 0);
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Never rounds to 0 % or 100 %. */
+export function percent(part, whole) {
+  const value = whole ? Math.floor((part * 1000) / whole) / 10 : 0;
+  return `${part && !value ? "< 0.1" : value} %`;
+}
+
+/** With `rough`, only the largest unit. */
+export function duration(ms, rough = false) {
+  if (ms == null) return "unknown";
+  const s = Math.max(0, Math.floor(ms / 1000));
+  if (s < 10 && !rough) return s ? `${number(ms / 1000)} s` : `${number(Math.max(0, ms))} ms`;
+  const parts = [s / 86400, (s / 3600) % 24, (s / 60) % 60, s % 60].map(Math.floor);
+  const first = parts.findIndex(Boolean);
+  const texts = parts.map((part, at) => part && `${part} ${["d", "h", "min", "s"][at]}`);
+  return texts.slice(first, first + (rough ? 1 : 2)).filter(Boolean).join(" ") || "0 s";
+}
+
+export function bytes(count) {
+  const power = Math.min(4, Math.floor(Math.log2(count || 1) / 10));
+  return count == null ? "unknown" : `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** Return date, time of day and zone: ["2026-03-01", "02:30:00", "UTC+1"]. */
+export function timeParts(ms) {
+  const minutes = zone.value === "utc" ? 0 : -new Date(ms).getTimezoneOffset();
+  const rest = Math.abs(minutes % 60);
+  const offset = minutes ? `${minutes > 0 ? "+" : ""}${Math.trunc(minutes / 60)}${rest ? `:${rest}` : ""}` : "";
+  return [...new Date(ms + minutes * 60000).toISOString().slice(0, 19).split("T"), `UTC${offset}`];
+}
+
+export const absolute = (ms) => timeParts(ms).join(" ");
+export const timeOfDay = (ms) => timeParts(ms).slice(1).join(" ");
+
+export function relative(ms) {
+  const ago = now.value - ms;
+  return Math.abs(ago) < 3000 ? "now" : ago > 0 ? `${duration(ago, true)} ago` : `in ${duration(-ago, true)}`;
+}

@@ -1,0 +1,85 @@
+// The changes of jobs.
+import { html } from "../vendor/preact.js";
+import { pathOf, send } from "../api.js";
+import { Action, confirm } from "../confirm.js";
+import { number, plural, sum } from "../format.js";
+import { href, setQuery } from "../route.js";
+import { countsOf, isLongRunning } from "../ui.js";
+
+const NAMES_MAX = 10;
+const ORDERS = [
+  { verb: "Pause", done: "Paused", states: ["Created", "Running"], effect: "No further tasks start." },
+  { verb: "Resume", done: "Resumed", states: ["Paused", "Pausing"], effect: "Waiting tasks may start again." },
+  { verb: "Cancel", done: "Canceled", states: ["Created", "Running", "Paused", "Pausing"], effect: "Running tasks are stopped, and the others never start." },
+  { verb: "Delete", done: "Deleted", states: ["Finished", "Failed", "Canceled"], effect: "Results, logs and history are removed. This cannot be undone." },
+];
+
+function order({ verb, done, effect }, jobs, isList) {
+  const [total, running] = ["total", "running"].map((key) => sum(jobs, (job) => countsOf(job)[key]));
+  const ids = jobs.map((job) => job.id);
+  const what = ids.length > 1 ? plural(ids.length, "job") : ids[0];
+  const names = ids.slice(0, NAMES_MAX).join(", ") + (ids.length > NAMES_MAX ? ` and ${ids.length - NAMES_MAX} more` : "");
+  confirm({
+    title: `${verb} ${what}?`,
+    text: `${names}: ${plural(total, "task")}, ${number(running)} running. ${effect}`,
+    verb: `${verb} ${ids.length > 1 ? "jobs" : "job"}`,
+    isDangerous: verb === "Cancel" || verb === "Delete",
+    stops: verb === "Cancel" ? running : 0,
+    fields: verb === "Delete" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
+    async run({ reason }) {
+      if (verb === "Delete" && !isList) {
+        await send("DELETE", pathOf("jobs", what));
+        location.hash = href("jobs");
+      } else {
+        const errors = Object.entries((await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, reason })).errors);
+        if (errors.length) throw new Error(`${done} ${ids.length - errors.length} of ${ids.length}. ${errors[0][0]}: ${errors[0][1].message}`);
+        setQuery({ selected: "", until: "" });
+      }
+      return `${done} ${what}`;
+    },
+  });
+}
+
+/** A button for each order that applies to some of the jobs. */
+export const Orders = ({ jobs, isList = false }) =>
+  ORDERS.map((one) => {
+    const affected = jobs.filter((job) => one.states.includes(job.state));
+    return affected.length > 0 && html`<${Action} text=${one.verb} onClick=${() => order(one, affected, isList)} />`;
+  });
+
+function retry(job) {
+  const { failed, canceled, skipped, succeeded } = countsOf(job);
+  confirm({
+    title: `Retry ${job.id}?`,
+    text: `This runs ${number(failed)} failed, ${number(canceled)} canceled and ${number(skipped)} skipped tasks. The ${number(succeeded)} that succeeded do not run again.`,
+    verb: "Retry tasks",
+    run: (_, key) => send("POST", pathOf("jobs", job.id, "retry"), {}, key).then(() => `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`),
+  });
+}
+
+function clone(job) {
+  confirm({
+    title: `Clone ${job.id}?`,
+    text: `This submits a new job with the same description. ${isLongRunning(job) ? "It starts without checkpoints." : `It runs ${plural(countsOf(job).total, "task")}.`}`,
+    verb: "Submit job",
+    fields: [{ label: "Id of the new job", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true }],
+    async run(values, key) {
+      const { id } = await send("POST", pathOf("jobs", job.id, "clone"), values, key);
+      location.hash = href("jobs", id);
+      return `Submitted ${id}`;
+    },
+  });
+}
+
+export const JobActions = ({ job }) => [
+  job.type !== "pool" && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state) && html`<${Action} text="Retry" onClick=${() => retry(job)} />`,
+  job.type !== "pool" && html`<${Action} text="Clone" onClick=${() => clone(job)} />`,
+  html`<${Orders} jobs=${[job]} />`,
+];
+
+/** Apply an event to a job. Events lack what only the leader knows, so that is kept until the job is read again. */
+export function merged(old, job) {
+  if (job.revision <= old.revision) return old;
+  const isSame = old.state === job.state && old.uid === job.uid;
+  return { ...job, waiting: isSame ? old.waiting : [], members: old.members, error: isSame ? old.error : job.error };
+}

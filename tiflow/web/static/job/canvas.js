@@ -1,0 +1,55 @@
+// What the grid and the timeline have in common.
+import { html, signal, useLayoutEffect, useRef, useState } from "../vendor/preact.js";
+import { theme, zone } from "../format.js";
+import { setQuery } from "../route.js";
+
+const prefersDark = signal(null);
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", (event) => (prefersDark.value = event.matches));
+
+/** Return a ref for a canvas, and its width in CSS pixels. */
+export function useCanvas() {
+  const canvas = useRef();
+  const [width, setWidth] = useState(0);
+  useLayoutEffect(() => {
+    const measure = () => setWidth(canvas.current?.clientWidth);
+    const observer = new ResizeObserver(() => requestAnimationFrame(measure));
+    observer.observe(canvas.current);
+    measure();
+    return () => observer.disconnect();
+  }, []);
+  return [canvas, width];
+}
+
+/** `draw` gets the context, and a function that returns the color of a CSS variable. */
+export function useDrawing({ current: canvas }, width, height, inputs, draw) {
+  useLayoutEffect(() => {
+    if (!width) return;
+    const colors = {};
+    const colorOf = (name) => (colors[name] ??= ((canvas.style.color = `var(--${name})`), getComputedStyle(canvas).color));
+    Object.assign(canvas, { width: width * devicePixelRatio, height: height * devicePixelRatio });
+    canvas.style.height = `${height}px`;
+    const context = canvas.getContext("2d");
+    context.scale(devicePixelRatio, devicePixelRatio);
+    Object.assign(context, { font: `11px ${getComputedStyle(canvas).fontFamily}`, textBaseline: "middle" });
+    draw(context, colorOf);
+  }, [width, height, theme.value, zone.value, prefersDark.value, ...inputs]);
+}
+
+/** Return the smallest of 1, 2, 5, 10, 20 … that is at least `value`. */
+export function roundStep(value) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(1, value)));
+  return [1, 2, 5, 10].map((factor) => factor * power).find((step) => step >= value);
+}
+
+/** Show a part of [0, total): `size` from `start` on. */
+export function showRange(start, size, total, also = {}) {
+  const from = Math.round(Math.max(0, Math.min(total - size, start)));
+  setQuery({ ...also, page: "", from: from || "", to: size < total ? from + Math.ceil(size) : "" });
+}
+
+export const Zoom = ({ zoom }) =>
+  html`<span class="zoom">
+    <button class="button" aria-label="Zoom out" onClick=${() => zoom(4)}>−</button>
+    <button class="button" aria-label="Zoom in" onClick=${() => zoom(1 / 4)}>+</button>
+    <button class="button" aria-label="Show all" onClick=${() => setQuery({ from: "", to: "", page: "" })}>All</button>
+  </span>`;

@@ -1,0 +1,136 @@
+// The states of all tasks of a group, on a canvas. A cell with several tasks shows the worst of them.
+import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
+import { pathOf, useData } from "../api.js";
+import { duration, number, plural } from "../format.js";
+import { countIn, taskHref, withQuery } from "../route.js";
+import { loaded } from "../ui.js";
+import { Zoom, roundStep, showRange, useCanvas, useDrawing } from "./canvas.js";
+
+/** By the code of the API. The highest rank wins a cell. */
+const STATES = [
+  { name: "waiting", color: "track", letter: "", rank: 3 },
+  { name: "placed", color: "run-soft", letter: "P", rank: 4 },
+  { name: "running", color: "run", letter: "R", rank: 5, isMarked: true },
+  { name: "succeeded", color: "ok-soft", letter: "✓", rank: 0 },
+  { name: "failed", color: "bad", letter: "F", rank: 7, isMarked: true },
+  { name: "canceled", color: "off-soft", letter: "C", rank: 2 },
+  { name: "skipped", color: "off-soft", letter: "S", rank: 1 },
+  { name: "to be retried", color: "warn", letter: "T", rank: 6, isMarked: true },
+];
+const PITCHES = [24, 18, 12]; // pixels from cell to cell
+const HEIGHT_MAX = 168;
+const HOVER_MS = 200;
+const WHEEL_MS = 150;
+
+const codeAt = (cells, index) => (cells[index >> 1] >> (4 * (index & 1))) & 7;
+
+function layOut(tasks, width) {
+  const columnsAt = (pitch) => Math.max(1, Math.floor((width + 2) / pitch));
+  const cellsAt = (pitch) => columnsAt(pitch) * Math.floor(HEIGHT_MAX / pitch);
+  const pitch = PITCHES.find((one) => cellsAt(one) >= tasks) ?? PITCHES.at(-1);
+  const per = roundStep(tasks / cellsAt(pitch));
+  return { pitch, per, columns: columnsAt(pitch), count: Math.ceil(tasks / per), fewest: cellsAt(PITCHES[0]) };
+}
+
+/** Return the first of the worst tasks of each cell, and the number of tasks in each state. */
+export function summarize(cells, from, to, per) {
+  const [worst, totals, ranks] = [[], STATES.map(() => 0), STATES.map((state) => state.rank)];
+  for (let start = from; start < to; start += per) {
+    let found = start, rank = -1;
+    for (let index = start, stop = Math.min(to, start + per); index < stop; index++) {
+      const code = codeAt(cells, index);
+      totals[code]++;
+      if (ranks[code] > rank) [found, rank] = [index, ranks[code]];
+    }
+    worst.push(found);
+  }
+  return { worst, totals };
+}
+
+function TaskDetails({ job, group, index }) {
+  const [hasRested, setRested] = useState(false);
+  useEffect(() => clearTimeout.bind(null, setTimeout(setRested, HOVER_MS, true)), []);
+  const task = useData(hasRested && withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, start: index, page_size: 1 })).data?.tasks[0];
+  return task?.executor && ` on ${task.executor}, attempt ${task.attempt}${task.duration_ms === null ? "" : `, ${duration(task.duration_ms)}`}`;
+}
+
+function Cells({ job, group, query, data }) {
+  const [canvas, width] = useCanvas();
+  const [pointed, point] = useState(null); // index of a task
+  const wheeledMs = useRef(0);
+  const from = countIn(query.from, group.total - 1);
+  const to = Math.max(from + 1, countIn(query.to, group.total) || group.total);
+  const { pitch, per, columns, count, fewest } = layOut(to - from, width);
+  const { worst, totals } = useMemo(() => summarize(data.cells, from, width ? to : from, per), [data, from, to, per, width]);
+  const cell = pointed !== null && pointed >= from && pointed < to ? Math.floor((pointed - from) / per) : -1;
+
+  useDrawing(canvas, width, Math.ceil(count / columns) * pitch - 2, [worst, cell], (context, colorOf) => {
+    const size = pitch - 2;
+    Object.assign(context, { textAlign: "center", font: `bold ${size > 10 ? 11 : 8}px sans-serif`, lineWidth: 2, strokeStyle: colorOf("text") });
+    for (const [at, index] of worst.entries()) {
+      const { name, color, letter, isMarked } = STATES[codeAt(data.cells, index)];
+      const [x, y] = [(at % columns) * pitch, Math.floor(at / columns) * pitch];
+      context.fillStyle = colorOf(color);
+      context.beginPath();
+      context.roundRect(x, y, size, size, name === "running" || name === "placed" ? size : size / 5);
+      context.fill();
+      if (at === cell) context.strokeRect(x + 1, y + 1, size - 2, size - 2);
+      context.fillStyle = colorOf(isMarked ? "surface" : "text");
+      if (size > 10 || name !== "succeeded") context.fillText(letter, x + size / 2, y + size / 2 + 0.5);
+    }
+  });
+
+  const zoom = (factor, index = worst[cell] ?? (from + to) / 2) => {
+    const size = Math.max(fewest, (to - from) * factor);
+    showRange(index - ((index - from) / (to - from)) * size, size, group.total, { group: group.name });
+  };
+  const open = (index) => index != null && (per > 1 ? zoom(0, index) : (location.hash = taskHref(job.id, group.name, index)));
+  const taskAt = ({ offsetX, offsetY }) => worst[Math.floor(offsetY / pitch) * columns + Math.min(columns - 1, Math.floor(offsetX / pitch))] ?? null;
+  const onKeyDown = (event) => {
+    const step = { ArrowRight: 1, ArrowLeft: -1, ArrowDown: columns, ArrowUp: -columns }[event.key];
+    const action = { "+": () => zoom(1 / 4), "=": () => zoom(1 / 4), "-": () => zoom(4), Enter: () => open(worst[cell]) }[event.key];
+    if (!(step || action) || event.ctrlKey || event.metaKey || event.altKey) return;
+    event.preventDefault();
+    if (step) point(worst[cell < 0 ? 0 : cell + step] ?? pointed);
+    else action();
+  };
+  const onWheel = (event) => {
+    const isZoomed = to - from < group.total;
+    if (!event.deltaY || !(isZoomed || (event.deltaY < 0 && to > fewest && (event.ctrlKey || !scrollY)))) return; // the page scrolls
+    event.preventDefault();
+    if (event.timeStamp - wheeledMs.current < WHEEL_MS) return;
+    wheeledMs.current = event.timeStamp;
+    zoom(event.deltaY < 0 ? 1 / 2 : 2);
+  };
+
+  const range = (start, stop) => `Tasks ${number(start)} to ${number(Math.min(to, stop) - 1)}`;
+  const state = STATES[codeAt(data.cells, worst[cell])].name;
+  const caption = cell < 0
+    ? `${range(from, to)}${per > 1 ? `; a cell shows the worst of ${number(per)}` : ""}`
+    : html`${per > 1 ? `${range(from + cell * per, from + (cell + 1) * per)}: task` : "Task"} ${number(worst[cell])} ${state}<${TaskDetails} key="${worst[cell]}${state}" job=${job} group=${group} index=${worst[cell]} />`;
+  return html`<div class="card figure">
+    <canvas ref=${canvas} tabindex="0" role="application" aria-label="Grid of ${plural(group.total, "task")}. Arrow keys move, and Enter opens."
+      onKeyDown=${onKeyDown} onWheel=${onWheel} onClick=${(event) => open(taskAt(event))}
+      onPointerMove=${(event) => point(taskAt(event))} onPointerLeave=${() => point(null)} onBlur=${() => point(null)} />
+    <div class="legend">
+      ${STATES.map(({ name, color, letter, isMarked }, code) => totals[code] > 0 && html`<span>
+        <i aria-hidden="true" class=${isMarked ? "marked" : ""} style=${{ background: `var(--${color})` }}>${letter}</i>${number(totals[code])} ${name}
+      </span>`)}
+      <output>${caption}</output>
+      ${group.total > fewest && html`<${Zoom} zoom=${zoom} />`}
+    </div>
+  </div>`;
+}
+
+export function Grid({ job, group, query }) {
+  const answer = useData(withQuery(pathOf("jobs", job.id, "grid"), { group: group.name }), {
+    topics: [`grid:${job.id}/${group.name}`],
+    onlyPatch: true,
+    read: async (response) => ({ cells: new Uint8Array(await response.arrayBuffer()) }),
+    patch({ cells }, changes) {
+      for (const { grid } of changes) if (grid.start / 2 + grid.cells.length <= cells.length) cells.set(grid.cells, grid.start / 2);
+      return { cells };
+    },
+  });
+  return loaded(answer, (data) => html`<${Cells} job=${job} group=${group} query=${query} data=${data} />`);
+}

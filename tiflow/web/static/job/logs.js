@@ -1,0 +1,154 @@
+// One task: its attempts side by side, and the output of one of them.
+import { html, useEffect, useRef, useState } from "../vendor/preact.js";
+import { pathOf, request, urlOf, useData } from "../api.js";
+import { Chips, Facts, Field, Toggle } from "../controls.js";
+import { bytes, capital, duration, plural, sum, timeOfDay } from "../format.js";
+import { isVisible } from "../live.js";
+import { countIn, here, withQuery } from "../route.js";
+import { Output, Terminal, linesOf } from "../terminal.js";
+import { Command, Empty, Loading, Note, State, Time, loaded } from "../ui.js";
+import { GroupSelect, NoTasks, executorLink, useGroup } from "./tasks.js";
+
+const TAIL_BYTES = 256 << 10;
+const TAIL_BYTES_MAX = 2 << 20;
+const BLOCK_CHARS = 16 << 10; // only the last block is drawn again when output arrives
+const BLOCKS_MAX = 2000;
+const ATTEMPTS_MAX = 10;
+const DRAW_MS = 100;
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** Yield the events of a log, and continue after a lost connection. EventSource would hide the text of errors. */
+async function* eventsOf(path, signal) {
+  for (let lastId = ""; !signal.aborted; await sleep(1000)) {
+    try {
+      const response = await request(urlOf(path), { signal, headers: { accept: "text/event-stream", "last-event-id": lastId } });
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+      yield {};
+      for (let rest = "", part; !(part = await reader.read()).done; ) {
+        const messages = (rest + part.value).split("\n\n");
+        rest = messages.pop();
+        for (const message of messages) {
+          if (message.startsWith("event: end")) return yield { isComplete: true };
+          const [, id, data] = message.match(/^id: (\S+)\ndata: (.*)$/s) ?? [];
+          if (id) yield { ...JSON.parse(data), id: (lastId = id) };
+        }
+      }
+    } catch (error) {
+      yield { error };
+      if (error.status >= 400 && error.status < 429) return;
+    }
+  }
+}
+
+/** Add output to blocks of whole lines, and drop the oldest ones beyond a size. Return whether some were dropped. */
+function append(blocks, { stream, data }, charsMax) {
+  const last = blocks.at(-1);
+  let [text, key] = last?.stream === stream ? [blocks.pop().text + data, last.key] : [data, (last?.key ?? 0) + 1];
+  while (text) {
+    const stop = text.length > BLOCK_CHARS ? text.lastIndexOf("\n", BLOCK_CHARS) + 1 || BLOCK_CHARS : text.length;
+    blocks.push({ key: key++, stream, text: text.slice(0, stop) });
+    text = text.slice(stop);
+  }
+  const count = blocks.length;
+  for (let chars = sum(blocks, (one) => one.text.length); chars > charsMax || blocks.length > BLOCKS_MAX; ) chars -= blocks.shift().text.length;
+  return blocks.length < count;
+}
+
+function useLog(path, tail, follows) {
+  const [log, setLog] = useState({ blocks: [] });
+  useEffect(() => {
+    if (!isVisible.value) return;
+    const stop = new AbortController();
+    const [blocks, streams] = [[], new Set()];
+    let [state, timer] = [{ isCut: false, tail }, 0];
+    (async () => {
+      for await (const event of eventsOf(withQuery(path, { tail_bytes: tail, follow: follows }), stop.signal)) {
+        if (event.data) {
+          // the first event of a stream shows by its offset whether there is older output
+          const end = event.id.split("-")[event.stream === "stdout" ? 1 : 2];
+          if (!streams.has(event.stream) && end > new TextEncoder().encode(event.data).length) state.isCut = true;
+          streams.add(event.stream);
+          if (append(blocks, event, 2 * tail)) state.isCut = true;
+        }
+        Object.assign(state, { error: event.error, isComplete: event.isComplete });
+        timer ||= setTimeout(() => ((timer = 0), stop.signal.aborted || setLog({ ...state, blocks: [...blocks] })), DRAW_MS);
+      }
+    })();
+    return () => stop.abort();
+  }, [path, tail, follows, isVisible.value]);
+  return log;
+}
+
+function GoneSince({ name }) {
+  const ms = useData(pathOf("executors", name)).data?.gone_at_ms;
+  return ms && html` ${executorLink(name)} was last seen <${Time} ms=${ms} />.`;
+}
+
+function Log({ path, query, attempt }) {
+  const [tail, setTail] = useState(TAIL_BYTES);
+  const { blocks, error, isCut, isComplete, tail: shown } = useLog(path, tail, !query.follow);
+  const hasOlder = isCut && shown < TAIL_BYTES_MAX;
+  const loadOlder = () => hasOlder && setTail(2 * shown);
+  const onScroll = ({ target }) => target.scrollTop < 0 && target.scrollHeight + target.scrollTop - target.clientHeight < 40 && loadOlder();
+  const wanted = query.find ?? "";
+  if (error && !blocks.length) {
+    return html`<${Empty} title="The output cannot be read">${capital(error.message)}.${error.status === 410 && html`<${GoneSince} name=${attempt.executor} />`}<//>`;
+  }
+  return html`<${Note}>${error && `The output stops here: ${error.message}`}<//>
+    ${wanted && html`<p class="muted">${plural(sum(blocks, (one) => linesOf(one.text, wanted).length), "matching line")}${isCut && " in the part that is loaded"}</p>`}
+    <${Terminal} wraps=${!query.wrap} onScroll=${onScroll}>
+      ${isCut && html`<p>${hasOlder ? html`<button class="button" onClick=${loadOlder}>Load older output</button>` : "Download the log to see older output."}</p>`}
+      ${blocks.map((block) => html`<${Output} ...${block} wanted=${wanted} />`)}
+      ${!blocks.length && html`<p>${isComplete ? "There is no output." : "No output so far."}</p>`}
+    <//>`;
+}
+
+const Attempt = ({ one, isChosen, target }) =>
+  html`<li class="card padded" aria-current=${isChosen}>
+    <div class="title"><a data-row href=${target}>Attempt ${one.attempt}</a><${State} of=${one.outcome} /></div>
+    <${Facts} rows=${[
+      ["Executor", executorLink(one.executor)],
+      ["Started", one.started_at_ms && timeOfDay(one.started_at_ms)],
+      ["Took", one.ended_at_ms && duration(one.duration_ms)],
+      ["CPU, memory", one.cpu_s !== null && `${duration(1000 * one.cpu_s)}, ${bytes(one.memory_bytes)}`],
+      ["Exit code", one.exit_code],
+    ]} />
+    ${one.reason && html`<code class="error">${one.reason}</code>`}
+  </li>`;
+
+function Task({ job, group, index, query }) {
+  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), { topics: [`grid:${job.id}/${group.name}`] });
+  return loaded(answer, ({ task, attempts, missing }) => {
+    const attempt = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? task;
+    if (!attempts.length && !["succeeded", "failed"].includes(task.state)) {
+      return html`<${Empty} title="Task ${group.name}/${index} has not run">It is ${task.state}. ${capital(task.reason)}<//>`;
+    }
+    const path = withQuery(pathOf("jobs", job.id, "logs"), { group: group.name, task: index, attempt: attempt.attempt, stream: query.stream });
+    const shown = attempts.filter((one, at) => one === attempt || at >= attempts.length - ATTEMPTS_MAX);
+    return html`${task.item && html`<p class="muted">Item <code>${task.item}</code></p>`}
+      <ul class="cards">${shown.map((one) => html`<${Attempt} one=${one} isChosen=${one === attempt} target=${here({ group: group.name, task: index, attempt: one.attempt })} />`)}</ul>
+      <${Note}>${Object.keys(missing).length > 0 && `Measurements are missing: ${Object.values(missing).slice(0, 3).join("; ")}.`}<//>
+      <div class="toolbar">
+        <${Chips} name="stream" label="Stream" options=${[["", "Both"], ["stdout", "stdout"], ["stderr", "stderr"]]} />
+        <${Field} name="find" label="Find lines" /><${Toggle} name="follow" label="Follow" /><${Toggle} name="wrap" label="Wrap" />
+        <a class="button last" href=${urlOf(path)} download="${job.id}-${group.name}-${index}.log">Download</a>
+      </div>
+      <${Log} key=${path} path=${path} query=${query} attempt=${attempt} />`;
+  });
+}
+
+export function Logs({ job, query }) {
+  const group = useGroup(job, query);
+  const hadFailures = useRef(group?.failed).current;
+  const path = group && hadFailures && !query.task && withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, state: "failed", page_size: 1 });
+  const failed = useData(path);
+  if (!group || (query.group && query.group !== group.name)) return html`<${NoTasks} job=${job} />`;
+  const index = countIn(query.task ?? failed.data?.tasks[0]?.index);
+  return html`<div class="toolbar">
+      <${GroupSelect} job=${job} group=${group} />
+      <label class="toggle">Task <${Field} name="task" label="Task" type="number" required min="0" max=${group.total - 1} value=${index} also=${{ group: group.name, attempt: "" }} /></label>
+      <span class="last"><${Command} text="tiflow job logs ${job.id} --task ${group.name}/${index}" /></span>
+    </div>
+    ${path && !failed.data && !failed.error ? html`<${Loading} />` : html`<${Task} job=${job} group=${group} index=${index} query=${query} />`}`;
+}

@@ -1,0 +1,80 @@
+// One job: where is it, why is it slow, and why did it fail?
+import { html } from "../vendor/preact.js";
+import { pathOf, useData } from "../api.js";
+import { Pager } from "../controls.js";
+import { absolute, capital, number } from "../format.js";
+import { href, withQuery } from "../route.js";
+import { Command, Empty, Heading, Note, Table, countsOf, loaded } from "../ui.js";
+import { JobActions, merged } from "./actions.js";
+import { Errors } from "./errors.js";
+import { Logs } from "./logs.js";
+import { Summary } from "./summary.js";
+import { Tasks } from "./tasks.js";
+import { Timeline } from "./timeline.js";
+
+const ID = /^[A-Za-z0-9][\w.-]{0,127}$/;
+
+function Events({ job, query }) {
+  const answer = useData(withQuery(pathOf("jobs", job.id, "events"), { page_token: query.page }), { topics: [`job:${job.id}`] });
+  const columns = [
+    ["Time", "w6 muted wrap", (event) => absolute(event.at_ms)],
+    ["Event", "w3", (event) => html`<b>${capital(event.kind)}</b>`],
+    ["Details", "wrap", (event) => event.message],
+    ["By", "w4 muted wide", (event) => event.by || "tiflow"],
+  ];
+  return loaded(answer, (page) => html`<${Note}>${capital(page.warning)}<//>
+    <${Table} label="Events" columns=${columns} rows=${page.events} /><${Pager} next=${page.next_page_token} />`);
+}
+
+function Spec({ job }) {
+  const answer = useData(withQuery(pathOf("jobs", job.id), { include_config: true }), { everyMs: 10000 });
+  return loaded(answer, ({ spec, config }) => {
+    const decoded = config && JSON.parse(new TextDecoder().decode(Uint8Array.from(atob(config), (one) => one.charCodeAt(0))));
+    const text = JSON.stringify({ ...(config && { config: decoded }), ...spec }, null, 2);
+    const parts = text.split(/^( *"[^"\n]*":)/m).map((part, at) => (at % 2 ? html`<span class="muted">${part}</span>` : part));
+    return html`<p class="muted">Items are left out. Environment variables and passwords are masked.</p>
+      <pre class="card padded">${parts}</pre>`;
+  });
+}
+
+const TABS = [
+  { tab: "", view: Summary, command: "get" },
+  { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
+  { tab: "errors", view: Errors, command: "errors", count: "failed" },
+  { tab: "timeline", view: Timeline, command: "story" },
+  { tab: "logs", view: Logs },
+  { tab: "events", view: Events, command: "events" },
+  { tab: "spec", view: Spec },
+];
+
+function Body({ job, query }) {
+  const current = TABS.find((one) => one.tab === query.tab) ?? TABS[0];
+  const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
+  const counts = countsOf(job);
+  return html`<p class="byline">
+      <span>${job.type}</span><span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
+      <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+      ${Object.entries(job.labels).map((pair) => html`<a class="tag" href=${href("jobs", "", { label: pair.join("=") })}>${pair.join("=")}</a>`)}
+    </p>
+    <nav class="tabs" aria-label="Job">
+      ${TABS.map((one) => html`<a href=${href("jobs", job.id, { tab: one.tab })} aria-current=${one === current && "page"}>
+        ${capital(one.tab || "overview")}${counts[one.count] > 0 && html` <span>${number(counts[one.count])}</span>`}
+      </a>`)}
+      ${current.command && html`<${Command} text="tiflow job ${current.command} ${job.id}" />`}
+    </nav>
+    <${current.view} job=${job} query=${query} />`;
+}
+
+export default function Job({ name, query }) {
+  // an invalid topic would end the stream of all tabs
+  const answer = useData(ID.test(name) && pathOf("jobs", name), {
+    topics: [`job:${name}`],
+    everyMs: 3000,
+    patch: (old, changes) => changes.reduce((job, change) => (change.job ? merged(job, change.job) : job), old),
+  });
+  const job = answer.data;
+  return html`<${Heading} parent="jobs" title=${name} state=${job?.state}>${job && html`<${JobActions} job=${job} />`}<//>
+    ${ID.test(name)
+      ? loaded(answer, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
+      : html`<${Empty} title="Not found">The id of a job has up to 128 letters, digits, dots, dashes and underscores.<//>`}`;
+}

@@ -1,0 +1,127 @@
+// One stream of events for all visible tabs: a browser opens only six connections to a host. The tab that has the
+// lock passes the events on. Locks need HTTPS or localhost; elsewhere each visible tab has a stream of its own.
+import { effect, signal } from "./vendor/preact.js";
+import { withQuery } from "./route.js";
+
+const ANNOUNCE_MS = 5000;
+const SILENT_MS = 20000; // a master sends its status every 15 s
+const RETRY_MS = 500;
+const TOPICS_MAX = 32;
+const NAME = `tiflow ${new URL(".", location.href).pathname}`;
+
+export const isVisible = signal(!document.hidden);
+document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
+/** Whether events arrive; null until that is known. */
+export const isLive = signal(null);
+/** The revision up to which they have arrived. */
+export let cursor = 0;
+
+const channel = navigator.locks ? new BroadcastChannel(NAME) : null;
+const tab = Math.random();
+/** @type {Set<{topics: string[], receive: Function}>} */
+const listeners = new Set();
+const wanted = new Map(); // by tab
+let hasLock = false;
+let source, topics, timer, announcing;
+let queue = Promise.resolve();
+
+/** Returns a function that ends the subscription. */
+export function listen(listener) {
+  listeners.add(listener);
+  announce();
+  return () => listeners.delete(listener) && announce();
+}
+
+function announce() {
+  clearTimeout(announcing); // a new page changes several listeners at once
+  announcing = setTimeout(() =>
+    publish({ type: "topics", tab, topics: isVisible.peek() ? [...listeners].flatMap((one) => one.topics) : [] }),
+  );
+}
+
+function publish(message) {
+  channel?.postMessage(message);
+  receive(message);
+}
+
+function receive(message) {
+  if (message.type === "topics") {
+    wanted.set(message.tab, { topics: message.topics, atMs: Date.now() });
+    if (hasLock) update();
+  } else if (message.type === "live") {
+    isLive.value = message.value;
+  } else if (isVisible.peek()) {
+    cursor = message.revision;
+    for (const listener of listeners) listener.receive(message);
+  }
+}
+
+function update() {
+  for (const [key, { atMs }] of wanted) if (Date.now() - atMs > 3 * ANNOUNCE_MS) wanted.delete(key);
+  const all = [...new Set(["revision", ...[...wanted.values()].flatMap((one) => one.topics)])].sort();
+  if (`${all}` === `${topics}`) return publish({ type: "live", value: isLive.peek() });
+  topics = all;
+  open();
+}
+
+function close() {
+  clearTimeout(timer);
+  source?.close();
+}
+
+function fail() {
+  close();
+  publish({ type: "live", value: false });
+  timer = setTimeout(open, RETRY_MS); // EventSource itself gives up after an error page of a proxy
+}
+
+function open() {
+  close();
+  const after = cursor || "";
+  source = new EventSource(withQuery("api/v1/events", { topic: topics.slice(0, TOPICS_MAX), after }));
+  source.onerror = fail;
+  timer = setTimeout(fail, SILENT_MS);
+  let isFirst = true;
+  const onEvent = ({ type, data, lastEventId }) => {
+    clearTimeout(timer);
+    timer = setTimeout(fail, SILENT_MS);
+    if (isFirst) {
+      publish({ type: "live", value: topics.length <= TOPICS_MAX });
+      publish({ type: "start", revision: after || +lastEventId });
+      isFirst = false;
+    }
+    queue = queue.then(() => decode(type, data)).then((body) => publish({ type, body, revision: +lastEventId }));
+    queue = queue.catch(reportError);
+  };
+  for (const type of ["changes", "reset", "status"]) source.addEventListener(type, onEvent);
+}
+
+async function decode(type, data) {
+  const body = JSON.parse(data);
+  for (const { grid } of type === "changes" ? body.filter((one) => one.grid) : []) {
+    const packed = new Response(Uint8Array.from(atob(grid.cells), (one) => one.charCodeAt(0))).body;
+    grid.cells = new Uint8Array(await new Response(packed.pipeThrough(new DecompressionStream("gzip"))).arrayBuffer());
+  }
+  return body;
+}
+
+channel?.addEventListener("message", (event) => receive(event.data));
+setInterval(() => isVisible.peek() && announce(), ANNOUNCE_MS);
+effect(() => {
+  announce();
+  if (!isVisible.value) return;
+  const hidden = new AbortController();
+  const stream = () => {
+    if (hidden.signal.aborted) return;
+    [hasLock, topics] = [true, []];
+    announce();
+    return new Promise((release) => (hidden.signal.onabort = release));
+  };
+  if (channel) navigator.locks.request(NAME, { signal: hidden.signal }, stream).catch(stream);
+  else stream();
+  return () => {
+    [hasLock, cursor] = [false, 0];
+    close();
+    hidden.abort();
+  };
+});

@@ -1,0 +1,79 @@
+// One executor: its load, its tasks and its own log.
+import { html } from "../vendor/preact.js";
+import { pathOf, send, useData } from "../api.js";
+import { Action, confirm } from "../confirm.js";
+import { Pager } from "../controls.js";
+import { absolute, bytes, capital, duration, number, plural } from "../format.js";
+import { href, taskHref, withQuery } from "../route.js";
+import { Output, Terminal } from "../terminal.js";
+import { Command, Empty, Heading, Icon, Name, Stat, State, Table, Time, loaded } from "../ui.js";
+import { labelsOf, stateOf, troubleOf, usedSlots } from "./executors.js";
+
+const amount = (resource, value) => (resource === "memory" ? bytes(value) : number(resource === "cpu" ? value / 1000 : value));
+
+const drain = ({ name, running }) =>
+  confirm({
+    title: `Drain ${name}?`,
+    text: `It gets no new tasks, even after a restart. It has ${plural(running, "task")}. Tasks run to their end, or are stopped at the deadline and start elsewhere.`,
+    verb: "Drain executor",
+    fields: [{ label: "Deadline in seconds (optional)", name: "seconds", type: "number", min: 0 }],
+    run: ({ seconds }) => send("POST", pathOf("executors", name, "drain"), { deadline_ms: seconds ? 1000 * seconds : null }).then(() => `Draining ${name}`),
+  });
+
+const undrain = ({ name, slots }) =>
+  confirm({
+    title: `Undrain ${name}?`,
+    text: `Tasks are placed on its ${plural(slots, "slot")} again.`,
+    verb: "Undrain executor",
+    run: () => send("POST", pathOf("executors", name, "undrain")).then(() => `${name} is schedulable again`),
+  });
+
+function Tasks({ name, query }) {
+  const answer = useData(withQuery(pathOf("executors", name, "tasks"), { page_size: 50, page_token: query.page }), { topics: ["revision"] });
+  const columns = [
+    ["Task", "", (task) => html`<${Name} href=${taskHref(task.job_id, task.group, task.index)} text="${task.job_id}/${task.group}/${task.index}" />`],
+    ["State", "w3", (task) => html`<${State} of=${task.state} />`],
+    ["Attempt", "w2 number wide", (task) => task.attempt],
+    ["Placed", "w3 number muted wide", (task) => html`<${Time} ms=${task.placed_at_ms} />`],
+  ];
+  return loaded(answer, ({ tasks, next_page_token }) => html`
+    ${tasks.length ? html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${(task) => `${task.placement}/${task.index}`} />` : html`<${Empty} title="No tasks are placed here" />`}
+    <${Pager} next=${next_page_token} />`);
+}
+
+const Log = ({ name }) =>
+  loaded(useData(pathOf("executors", name, "log"), { everyMs: 3000, read: async (response) => ({ text: await response.text() }) }),
+    ({ text }) => html`<${Terminal}><${Output} text=${text} /><//>`);
+
+function Details({ one, query }) {
+  const isGone = one.state === "gone";
+  const gone = isGone && `Gone since ${absolute(one.gone_at_ms)}${one.failure && `: ${one.failure}`}. Its logs can be read when it is started again.`;
+  const trouble = gone || troubleOf(one) || (one.drain_left_ms > 0 && `Running tasks are moved in ${duration(one.drain_left_ms)}.`);
+  return html`<p class="byline">
+      <span>${one.address}</span><span>version ${one.version}</span><span>registered ${absolute(one.registered_at_ms)}</span>
+      ${labelsOf(one).map((label) => html`<a class="tag" href=${href("executors", "", { q: label })}>${label}</a>`)}
+    </p>
+    ${trouble && html`<div class="banner warn"><${Icon} name="warn" /><p>${capital(trouble)}</p></div>`}
+    <dl class="card stats">
+      <${Stat} label="Slots in use" value="${usedSlots(one)} of ${one.slots}">${plural(one.running - usedSlots(one), "task")} queued here<//>
+      ${Object.entries(one.capacity).map(([resource, total]) => html`<${Stat} label=${resource === "cpu" ? "CPU cores" : capital(resource)} value=${amount(resource, total)}>
+        ${amount(resource, one.requested[resource] ?? 0)} requested
+      <//>`)}
+      <${Stat} label="Attempts failed" value=${number(one.failed_last_hour)}>in the last hour<//>
+      <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since its renewal<//>
+    </dl>
+    <nav class="tabs" aria-label="Executor">
+      ${["", "log"].map((tab) => html`<a href=${href("executors", one.name, { tab })} aria-current=${tab === (query.tab ?? "") && "page"}>${capital(tab || "tasks")}</a>`)}
+      <${Command} text="tiflow executor list" />
+    </nav>
+    <${query.tab === "log" ? Log : Tasks} name=${one.name} query=${query} />`;
+}
+
+export default function Executor({ name, query }) {
+  const answer = useData(pathOf("executors", name), { topics: ["revision"], everyMs: 3000 });
+  const one = answer.data;
+  return html`<${Heading} parent="executors" title=${name} state=${one && stateOf(one)}>
+      ${one && html`<${Action} text=${one.drain ? "Undrain" : "Drain"} onClick=${() => (one.drain ? undrain : drain)(one)} />`}
+    <//>
+    ${loaded(answer, () => html`<${Details} one=${one} query=${query} />`)}`;
+}

@@ -1,0 +1,109 @@
+// Find a job, see which ones are stuck, and act on several.
+import { html } from "../vendor/preact.js";
+import { get, useData } from "../api.js";
+import { Chips, Field, Pager, Select, unseen } from "../controls.js";
+import { absolute, capital, now, number, plural, sum } from "../format.js";
+import { Orders, merged } from "../job/actions.js";
+import { countIn, here, setQuery, withQuery } from "../route.js";
+import { Empty, Heading, Note, Table, countsOf, loaded, shortReason } from "../ui.js";
+import { JOB_COLUMNS, NoJobs } from "./overview.js";
+
+const ROWS = 50;
+const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
+const STATES = new Map(Object.entries({
+  running: ["Running", "Pausing", "Canceling"],
+  waiting: ["Created"],
+  paused: ["Paused"],
+  failed: ["Failed"],
+  canceled: ["Canceled"],
+  finished: ["Finished"],
+}));
+const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
+
+function useJobs({ state, page, q, project, type, label, schedule, since, until }) {
+  const filters = { q, project, type, label, schedule, submitted_after_ms: since, submitted_before_ms: until };
+  const path = withQuery("jobs", { ...filters, state: STATES.get(state), page_size: ROWS });
+  const showsNewest = !page && !Object.values(filters).some(Boolean);
+  return useData(withQuery(path, { page_token: page }), {
+    topics: ["jobs"],
+    everyMs: 5000,
+    keeps: true,
+    async read(response) {
+      let list = await response.json();
+      for (let count = 1; count < REQUESTS_MAX && list.next_page_token && list.jobs.length < ROWS; count++) {
+        const more = await get(withQuery(path, { page_token: list.next_page_token }));
+        list = { ...more, jobs: [...list.jobs, ...more.jobs] };
+      }
+      return list;
+    },
+    patch(list, changes) {
+      const rows = new Map(list.jobs.map((job) => [job.uid, job]));
+      for (const { job } of changes.filter((one) => one.job)) {
+        if (rows.has(job.uid)) rows.set(job.uid, merged(rows.get(job.uid), job));
+        else if (showsNewest && rows.size < 2 * ROWS && !(job.uid < list.jobs[0]?.uid)) rows.set(job.uid, job);
+      }
+      const deleted = new Set(changes.map((one) => one.deleted_job));
+      const jobs = [...rows.values()].filter((job) => !deleted.has(job.id) && (STATES.get(state)?.includes(job.state) ?? true));
+      return { ...list, jobs: jobs.sort((a, b) => b.uid - a.uid) };
+    },
+  });
+}
+
+function Filters({ query, list }) {
+  const projects = useData("projects").data?.projects ?? [];
+  const count = (states) => list && sum(states, (state) => list.counts[state]);
+  const chips = [["", [...STATES.values()].flat()], ...STATES].map(([key, states]) => [key, capital(key || "all"), count(states)]);
+  const types = new Set(["command", "python", "pool", ...(list?.jobs ?? []).map((job) => job.type)]);
+  const minuteMs = now.peek() - (now.peek() % 60000);
+  const times = new Map(Object.entries(HOURS).map(([text, hours]) => [`${minuteMs - hours * 3600000}`, text]));
+  if (query.since) times.set(query.since, `Since ${absolute(countIn(query.since, minuteMs))}`);
+  return html`<div class="toolbar"><${Chips} name="state" label="State" options=${chips} /></div>
+    <div class="toolbar">
+      <${Field} name="q" label="Filter by id" />
+      <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
+      <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects.map((one) => [one.name])]} />
+      <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
+      <${Select} name="since" label="Submitted" options=${[["", "Any time"], ...times]} />
+      ${query.schedule && html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${query.schedule} ×</a>`}
+    </div>`;
+}
+
+function List({ query, list }) {
+  const ids = query.selected?.split(" ") ?? [];
+  const selected = list.jobs.filter((job) => ids.includes(job.id));
+  const select = (jobs) => {
+    // new jobs would move the rows under the pointer
+    const until = jobs.length ? (query.until ?? Math.max(...list.jobs.map((job) => job.submitted_at_ms)) + 1) : "";
+    setQuery({ selected: jobs.map((job) => job.id).join(" "), until: query.page ? query.until : until });
+  };
+  const box = (label, jobs) => {
+    const checked = jobs.every((job) => selected.includes(job));
+    const onChange = () => select([...selected.filter((job) => !jobs.includes(job)), ...(checked ? [] : jobs)]);
+    return html`<label><input type="checkbox" checked=${checked} onChange=${onChange} />${unseen(`Select ${label}`)}</label>`;
+  };
+  const columns = [
+    [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])],
+    ...JOB_COLUMNS.slice(0, 3),
+    ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
+    ["Waits for", "muted wide", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
+    ...JOB_COLUMNS.slice(3),
+  ];
+  return html`<${Note}>${capital(list.warning)}<//>
+    ${list.jobs.length
+      ? html`<${Table} label="Jobs" columns=${columns} rows=${list.jobs} id=${(job) => job.uid} />`
+      : html`<${Empty} title=${list.next_page_token ? "No match yet; older jobs are not searched" : "No job matches"}><a href="#/jobs">Clear the filters</a><//>`}
+    <${Pager} next=${list.next_page_token} nextText="Older">${list.total > list.jobs.length && `${list.jobs.length} of `}${plural(Math.max(list.total, list.jobs.length), "job")}<//>
+    ${(selected.length > 0 || query.until) && html`<div class="selection">
+      <b>${selected.length} selected</b>${query.until && html`<span class="muted">New jobs are hidden</span>`}
+      <${Orders} jobs=${selected} isList />
+      <a class="button" href=${here({ selected: "", ...(query.until && { until: "", page: "" }) })}>Clear</a>
+    </div>`}`;
+}
+
+export default function Jobs({ query }) {
+  const answer = useJobs(query);
+  const state = STATES.get(query.state)?.[0];
+  return html`<${Heading} title="Jobs" command="tiflow job list${state ? ` --state ${state}` : ""}" />
+    <${Filters} query=${query} list=${answer.data} />
+    ${loaded(answer, (list) => (list.jobs.length || sum(Object.values(list.counts)) ? html`<${List} query=${query} list=${list} />` : html`<${NoJobs} />`))}`;
+}

@@ -1,0 +1,70 @@
+// When do schedules run next, and how did their last runs end?
+import { html } from "../vendor/preact.js";
+import { pathOf, send, useData } from "../api.js";
+import { Action, confirm } from "../confirm.js";
+import { Field, paged } from "../controls.js";
+import { absolute, capital, now, plural } from "../format.js";
+import { href } from "../route.js";
+import { Empty, Heading, Name, State, Time, loaded } from "../ui.js";
+
+const DAY_MS = 86400000;
+const TIMES_MAX = 100;
+const ORDERS = {
+  trigger: "This starts one run now, even if another one has not ended.",
+  pause: "No runs start until it is resumed. Runs that have started continue.",
+  resume: "It runs again at its next time. Times that have passed are skipped.",
+};
+
+const order = (verb, name) =>
+  confirm({
+    title: `${capital(verb)} ${name}?`,
+    text: ORDERS[verb],
+    verb: `${capital(verb)} schedule`,
+    run: (_, key) => send("POST", pathOf("schedules", name, verb), {}, key).then(({ id }) => (id ? `Started ${id}` : `${capital(verb)}d ${name}`)),
+  });
+
+function Ticks({ name, next_at_ms }) {
+  const isSoon = next_at_ms && next_at_ms < now.peek() + DAY_MS;
+  const all = useData(isSoon && pathOf("schedules", name, `times?count=${TIMES_MAX}`), { everyMs: 60000 }).data?.times_ms ?? [];
+  const times = all.filter((ms) => ms >= next_at_ms && ms < now.peek() + DAY_MS);
+  const hasMore = all.length === TIMES_MAX && all.at(-1) === times.at(-1);
+  const at = (ms) => ({ left: `${(100 * Math.max(0, ms - now.peek())) / DAY_MS}%` });
+  return html`<div class="ticks" role="img" aria-label="${hasMore ? "At least " : ""}${plural(times.length, "run")} in the next 24 hours">
+    <div>
+      ${times.map((ms) => html`<i style=${at(ms)} title=${absolute(ms)} />`)}
+      ${hasMore && html`<span class="unknown" style=${at(times.at(-1))} title="Only the next ${TIMES_MAX} runs are shown" />`}
+    </div>
+    <p><span>now</span><span>+12 h</span><span>+24 h</span></p>
+  </div>`;
+}
+
+function Schedule(one) {
+  const [last] = one.runs;
+  return html`<li>
+    <div><${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} /><p class="muted"><code>${one.cron}</code> ${one.timezone}</p></div>
+    <${Ticks} key="${one.cron}${one.timezone}" ...${one} />
+    <div><p class="muted">Next run</p>${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}</div>
+    <div>
+      <p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
+      ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}
+    </div>
+    <div class="actions">
+      ${["trigger", one.paused ? "resume" : "pause"].map((verb) => html`<${Action} text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`)}
+    </div>
+    ${one.note && !one.note.startsWith("started") && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
+  </li>`;
+}
+
+export default function Schedules({ query }) {
+  return html`<${Heading} title="Schedules" command="tiflow schedule list" />
+    ${loaded(useData("schedules", { topics: ["revision"], everyMs: 60000 }), ({ schedules }) => {
+      const shown = schedules.filter((one) => one.name.includes(query.q ?? ""));
+      if (!schedules.length) {
+        return html`<${Empty} title="There are no schedules" command="tiflow schedule create nightly --file job.toml --cron '30 2 * * *'">A schedule runs a job file at fixed times.<//>`;
+      }
+      return html`<div class="toolbar"><${Field} name="q" label="Filter by name" /></div>
+        ${shown.length
+          ? paged(shown, (rows) => html`<ul class="card schedules">${rows.map((one) => html`<${Schedule} key=${one.name} ...${one} />`)}</ul>`)
+          : html`<${Empty} title="No schedule matches"><a href="#/schedules">Clear the filter</a><//>`}`;
+    })}`;
+}

@@ -1,0 +1,37 @@
+// The view is in the fragment of the URL, so the dashboard works under any path of a proxy.
+import { signal } from "./vendor/preact.js";
+
+function parse() {
+  const [path, ...query] = (location.hash || (location.pathname.endsWith("/docs") ? "#/api" : "")).split("?");
+  const [, page, ...rest] = path.split("/");
+  const name = new URLSearchParams(`n=${rest.join("/")}`).get("n"); // accepts broken escapes
+  return { page: page || "overview", name, query: Object.fromEntries(new URLSearchParams(query.join("?"))) };
+}
+
+export const route = signal(parse());
+addEventListener("hashchange", () => (route.value = parse()));
+
+/** Append a query. Empty values are left out, and lists are repeated. */
+export function withQuery(path, values = {}) {
+  const pairs = Object.entries(values).flatMap(([key, value]) => [value ?? ""].flat().map((one) => [key, `${one}`]));
+  const query = `${new URLSearchParams(pairs.filter(([, value]) => value))}`;
+  return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
+}
+
+export const href = (page, name = "", query = {}) => withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
+export const taskHref = (job, group, task, attempt = "") => href("jobs", job, { tab: "logs", group, task, attempt });
+
+/** Return the address of the current view with some other parameters. */
+export function here(changes) {
+  const { page, name, query } = route.value;
+  return href(page, name, { ...query, ...changes });
+}
+
+/** Change parameters without a new entry in the history. */
+export function setQuery(changes) {
+  history.replaceState(null, "", here(changes));
+  route.value = parse();
+}
+
+/** Return a parameter as a whole number from 0 to `most`. */
+export const countIn = (text, most = Number.MAX_SAFE_INTEGER) => Math.max(0, Math.min(most, parseInt(text) || 0));

@@ -1,0 +1,119 @@
+// The parts that all pages are made of.
+import { html, signal, useEffect, useState } from "./vendor/preact.js";
+import { absolute, capital, duration, now, percent, relative, sum } from "./format.js";
+
+const RING = "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0Z";
+const ICONS = {
+  ok: `${RING}M5.5 8.2l1.8 1.8 3.2-3.7`,
+  bad: "M5.5 2h5L14 5.5v5L10.5 14h-5L2 10.5v-5ZM6 6l4 4m0-4-4 4",
+  warn: "M8 2.2 14.3 13.3H1.7ZM8 6.5V9m0 2v.1",
+  run: `${RING}M7 6v4l3-2Z`,
+  wait: `${RING}M8 5v3l2 1.3`,
+  pause: `${RING}M6.5 6v4m3-4v4`,
+  off: `${RING}M3.8 12.2l8.4-8.4`,
+  overview: "M1.5 8.5h3l2-5.5 3 10 2-4.5h3",
+  jobs: "M2.5 4h11m-11 4h7m-7 4h9",
+  executors: "M2.5 2.5h4v4h-4Zm7 0h4v4h-4Zm-7 7h4v4h-4Zm7 0h4v4h-4Z",
+  masters: "M6 2h4v4H6ZM1.5 10h4v4h-4Zm9 0h4v4h-4ZM6.5 6 4 10m5.5-4L12 10m-6.5 2h5",
+  schedules: "M2.5 3.5h11v10h-11Zm0 3.5h11M5.5 2v2.5m5-2.5v2.5",
+  projects: "M2 3.5h4.5L8 5.5h6V13H2Z",
+  api: "M5 4.5 1.5 8 5 11.5m6-7L14.5 8 11 11.5",
+  search: "M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0Zm-1 3.5 3 3",
+  copy: "M6 6h7.5v7.5H6ZM3.5 10h-1V2.5H10v1",
+  next: "M3 8h10M9.5 4.5 13 8l-3.5 3.5",
+};
+const STATES = {
+  ok: "finished succeeded alive healthy active follower leader",
+  bad: "failed lost unreachable down result-lost",
+  warn: "unhealthy failing stuck degraded unknown retry candidate",
+  run: "running placed",
+  pause: "paused pausing draining drained",
+  off: "canceled canceling skipped gone released",
+};
+
+/** Return the name of the shape and of the color of a state. */
+export const toneOf = (state) => Object.keys(STATES).find((key) => STATES[key].split(" ").includes(state.toLowerCase())) ?? "wait";
+export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
+
+export const State = ({ of, children }) =>
+  html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} />${children ?? (of === "Created" ? "Waiting" : capital(of))}</span>`;
+
+export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
+export const Took = ({ job }) => duration((job.ended_at_ms ?? now.value) - job.submitted_at_ms);
+
+/** `parts` has the amounts by tone. */
+export const Bar = ({ parts, total }) =>
+  html`<span class="bar" aria-hidden="true">
+    ${Object.entries(parts).map(([tone, value]) => value > 0 && html`<i class=${tone} style=${{ width: `${(100 * value) / total}%` }} />`)}
+  </span>`;
+
+/** Return the numbers of tasks of a job by state, in the form of a group. */
+export function countsOf(job) {
+  const keys = ["total", "succeeded", "failed", "canceled", "skipped", "running", "waiting", "cpu_s"];
+  return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
+}
+
+export const isLongRunning = (job) => !["command", "python", "pool"].includes(job.type);
+export const shortReason = (text = "") => text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
+
+export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
+  const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };
+  return html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span>${percent(succeeded, total)}</span></span>`;
+}
+
+export const toast = signal("");
+export const dialog = signal(null);
+
+export function Copy({ text }) {
+  const copy = () => {
+    const onCopy = (event) => (event.clipboardData.setData("text/plain", text), event.preventDefault());
+    document.addEventListener("copy", onCopy); // navigator.clipboard needs HTTPS
+    toast.value = document.execCommand("copy") ? `Copied ${text}` : "The browser does not allow copying";
+    document.removeEventListener("copy", onCopy);
+  };
+  return html`<button type="button" class="copy" aria-label="Copy ${text}" onClick=${copy}><${Icon} name="copy" /></button>`;
+}
+
+/** The link of a row, which j and k select. */
+export const Name = ({ href, text }) => html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
+export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;
+export const Note = ({ children }) => children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;
+
+export const Heading = ({ title, parent, command, state, children }) =>
+  html`<div class="heading">
+    ${parent && html`<a class="parent" href="#/${parent}">${capital(parent)}</a>`}
+    <h1>${title}</h1>
+    ${parent && html`<${Copy} text=${title} />`} ${state && html`<${State} of=${state} />`}
+    <div class="actions">${command && html`<${Command} text=${command} />`}${children}</div>
+  </div>`;
+
+export const Section = ({ title, aside, children }) =>
+  html`<section><div class="title"><h2>${title}</h2><div>${aside}</div></div>${children}</section>`;
+
+export const Empty = ({ title, command, children }) =>
+  html`<div class="empty"><strong>${title}</strong><p>${children}</p>${command && html`<${Command} text=${command} />`}</div>`;
+
+export const Stat = ({ label, value, children }) =>
+  html`<div><dt>${label}</dt><dd class=${value === "unknown" ? "value muted" : "value"}>${value}</dd><dd>${children}</dd></div>`;
+
+/** A column is [heading, classes, function that returns the cell of a row]. Small screens omit the class "wide". */
+export const Table = ({ label, columns, rows, id = undefined }) =>
+  html`<div class="card">
+    <table aria-label=${label}>
+      <thead><tr>${columns.map(([heading, kind]) => html`<th scope="col" class=${kind}>${heading}</th>`)}</tr></thead>
+      <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${columns.map(([, kind, cell]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`)}</tbody>
+    </table>
+  </div>`;
+
+export function Loading() {
+  const [seconds, setSeconds] = useState(0);
+  useEffect(() => clearTimeout.bind(null, setTimeout(setSeconds, 1000, seconds + 1)));
+  return html`<p class="loading" aria-busy="true">${seconds > 0 && `Waiting for the master: ${seconds} s`}</p>`;
+}
+
+/** Show an answer of `useData`, or why there is none. If no master answers at all, the banner says so. */
+export function loaded({ data = null, error = null, readAtMs = 0 }, show) {
+  if (!data && !error) return html`<${Loading} />`;
+  if (!data) return html`<${Empty} title=${error.status === 404 ? "Not found" : "This cannot be shown"}>${capital(error.message)}<//>`;
+  return [html`<${Note}>${error && (error.status > 0 || !readAtMs) && `This is not current: ${error.message}`}<//>`, show(data)];
+}
