@@ -42,7 +42,7 @@ from tests.cluster.volumes import MIB, PowerCut
 from tests.cluster.work import marks
 from tests.hanging import HangingShare
 from tests.mysql import Server, new_server
-from tiflow.client.client import JobHandle
+from tiflow.client.handle import JobHandle
 from tiflow.errors import TiflowError
 
 WORK = [str(Path(marks.__file__).parent)]

@@ -5,8 +5,8 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from typing import Any, Self, Unpack
 
 from tiflow.aio.pool import Pool
-from tiflow.client.client import JobList
 from tiflow.client.files import FileList, TaskFile
+from tiflow.client.jobs import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.options import (
     JobOptions,

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
-from tiflow.client import checkpoints, client, projects, schedules
+from tiflow.client import checkpoints, client, handle, projects, schedules
 from tiflow.client.options import check_type
 from tiflow.client.pool import PoolExecutor
 from tiflow.errors import OutcomeUnknown
@@ -109,7 +109,7 @@ class Client(Wrapper, of=client.Client):
         return value if wrapper is None else wrapper(value, self)
 
 
-class JobHandle(Wrapper, of=client.JobHandle):
+class JobHandle(Wrapper, of=handle.JobHandle):
     """A `tiflow.JobHandle` for asyncio."""
 
     def __eq__(self, other: object) -> bool:

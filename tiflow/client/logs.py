@@ -16,7 +16,7 @@ from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.views import TaskInfo
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
+    from tiflow.client.jobs import JobMethods
 
 POLL_S = 0.5
 
@@ -29,7 +29,7 @@ class LogChunk(Struct, frozen=True):
     attempt: int  #: number of the attempt
 
 
-def read_logs(client: Client, channels: ExecutorChannels, id: str, request: pb.LogsRequest) -> Iterator[LogChunk]:
+def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: pb.LogsRequest) -> Iterator[LogChunk]:
     """Yield the output of a task of job `id`. Raises NotFound if there is none, or Unavailable."""
     rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
@@ -59,6 +59,6 @@ def read_logs(client: Client, channels: ExecutorChannels, id: str, request: pb.L
         time.sleep(POLL_S)
 
 
-def _task(client: Client, id: str, request: pb.LogsRequest) -> TaskInfo | None:
+def _task(client: JobMethods, id: str, request: pb.LogsRequest) -> TaskInfo | None:
     tasks = client.tasks(id, group=request.group, start=request.index, limit=1)
     return next((task for task in tasks if task.index == request.index), None)

@@ -1,9 +1,9 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
 from tiflow.client.client import Client as Client
-from tiflow.client.client import JobHandle as JobHandle
-from tiflow.client.client import JobList as JobList
 from tiflow.client.files import TaskFile as TaskFile
+from tiflow.client.handle import JobHandle as JobHandle
+from tiflow.client.jobs import JobList as JobList
 from tiflow.client.logs import LogChunk as LogChunk
 from tiflow.client.options import JobOptions as JobOptions
 from tiflow.client.options import PoolOptions as PoolOptions

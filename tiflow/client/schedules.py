@@ -19,7 +19,7 @@ from tiflow.spec.model import JobSpec
 from tiflow.spec.views import ScheduleInfo
 
 if TYPE_CHECKING:
-    from tiflow.client.client import JobHandle
+    from tiflow.client.handle import JobHandle
 
 
 class Schedules:

@@ -1,0 +1,148 @@
+"""The methods of the client that manage masters and executors."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+
+from tiflow.client.options import check_type
+from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.tls import Tls
+from tiflow.spec.upgrade import check_ready, pending_upgrade
+from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
+from tiflow.values import split_commas
+
+
+class ClusterMethods:
+    """A part of `Client`, which sets the attributes."""
+
+    _masters: MasterChannel
+    _tls: Tls | None
+
+    def executors(self) -> tuple[ExecutorInfo, ...]:
+        """List the registered executors, including those that are gone."""
+        return self._masters.call(api.ListExecutors())
+
+    def drain(self, name: str, *, deadline_s: float | None = None) -> ExecutorInfo:
+        """Place no more tasks on an executor, also after a restart, until `undrain`.
+
+        The members of long-running jobs are moved to other executors at once.
+
+        Args:
+            name: Name of the executor.
+            deadline_s: Time after which running tasks are stopped and placed elsewhere. This does not count as a
+                failure. Default: they run to their end. A repeated call can only shorten the deadline.
+
+        Raises:
+            NotFound: The executor does not exist.
+        """
+        check_type("deadline_s", deadline_s, float | None)
+        deadline_ms = None if deadline_s is None else round(deadline_s * 1_000)
+        return self._masters.call(api.DrainExecutor(name=name, deadline_ms=deadline_ms))
+
+    def undrain(self, name: str) -> ExecutorInfo:
+        """Place tasks on a drained executor again. Raises NotFound."""
+        return self._masters.call(api.UndrainExecutor(name=name))
+
+    def raft_status(self, *, all: bool = True) -> tuple[MasterInfo, ...]:
+        """Return the state of each master, or only of the one that answers if `all` is False."""
+        return self._masters.call(api.RaftStatus(all=all))
+
+    def cluster_status(self) -> ClusterInfo:
+        """Return an overview of the cluster. Without a leader, it only contains the masters."""
+        try:
+            return self._masters.call(api.ClusterStatus())
+        except Unavailable:
+            return ClusterInfo(masters=self.raft_status())
+
+    def finalize_upgrade(self) -> int:
+        """Finalize an upgrade, if one is pending, and return the format of the log. This enables the new features,
+        and masters can no longer go back to the previous release.
+
+        Raises:
+            FailedPrecondition: A master runs an older release or is unreachable. Nothing has changed.
+        """
+        try:
+            return self._masters.call(api.FinalizeUpgrade())
+        except FailedPrecondition:
+            # an older master neither knows this request nor passes on the formats of the others
+            masters = [self._ask_format(master) for master in self.raft_status()]
+            if upgrade := pending_upgrade(0, masters):
+                check_ready(upgrade)
+            raise
+
+    def _ask_format(self, master: MasterInfo) -> MasterInfo:
+        if master.reachable and not master.format:
+            with suppress(Unavailable), MasterChannel((master.address,), 2.0, tls=self._tls) as channel:
+                return channel.call(api.RaftStatus())[0]
+        return master
+
+    def backup(self) -> Iterator[bytes]:
+        """Yield the parts of a backup of the masters' state. `tiflow cluster backup` writes them to a file."""
+        with closing(self._masters.stream(api.BackupCluster, limit_s=None)) as parts:
+            yield from parts
+
+    def move_metadata(self, to: str, on_progress: Callable[[MoveInfo], object] = lambda progress: None) -> None:
+        """Move archived jobs and checkpoints while jobs run, and wait until the cluster uses the new place.
+
+        Args:
+            to: "masters", or the URL of an empty database: mysql+pymysql://USER:PASSWORD@HOST/DATABASE.
+            on_progress: Called about once per second.
+
+        Raises:
+            InvalidArgument, FailedPrecondition: The move is not possible or has failed. Nothing has changed.
+        """
+        check_type("to", to, str)
+        while not (progress := self._masters.call(api.MoveMetadata(to))).done:
+            on_progress(progress)
+
+    def hold(self, duration_s: float, *, new_masters: str | Sequence[str] = (), wait_s: float = 15.0) -> HoldInfo:
+        """Let executors keep their tasks even if all masters stop. Check `unconfirmed` of the result before that.
+
+        A hold can be extended, but not ended early. The tasks of a machine that dies meanwhile wait for its end.
+
+        Args:
+            duration_s: Duration from now, at most one hour.
+            new_masters: Further addresses at which executors look for masters.
+            wait_s: Time limit for executors to confirm the hold. Those of older releases never do.
+
+        Raises:
+            FailedPrecondition: The hold was over before all executors had confirmed it.
+        """
+        check_type("duration_s", duration_s, float)
+        check_type("wait_s", wait_s, float)
+        low_s, high_s = api.HOLD_MS_MIN // 1_000, api.HOLD_MS_MAX // 1_000
+        if not low_s <= duration_s <= high_s:
+            raise InvalidArgument(f"duration_s = {duration_s:g}: must be between {low_s} and {high_s}")
+        self._masters.call(api.HoldCluster(round(duration_s * 1_000), tuple(split_commas(new_masters))))
+        until_s = time.monotonic() + wait_s
+        while (hold := self._masters.call(api.ClusterStatus()).hold) is not None:
+            if not hold.unconfirmed or time.monotonic() >= until_s:
+                return hold
+            time.sleep(0.2)
+        raise FailedPrecondition(f"the hold of {duration_s:g} s ended before it was confirmed; use a longer one")
+
+    def transfer_leadership(self, to: str = "") -> str:
+        """Transfer the leadership to another master, and return the address of the new leader.
+
+        Args:
+            to: Name or address of the new leader. Default: the follower with the most complete log.
+
+        Raises:
+            InvalidArgument: `to` is not a master of the cluster.
+            Unavailable: The master did not become the leader in time.
+        """
+        for master in self.raft_status() if to else ():
+            if to in (master.name, master.address):
+                to = master.address
+        return self._masters.call(api.RaftTransfer(to=to)).address
+
+    def raft_snapshot(self) -> dict[str, int]:
+        """Let all reachable masters write a snapshot. Return the last log index in each one, by master address."""
+        indexes = {}
+        for master in self.raft_status():
+            if master.role != "unreachable":
+                with MasterChannel((master.address,), self._masters.timeout_s, tls=self._tls) as channel:
+                    indexes[master.address] = channel.call(api.RaftSnapshot())
+        return indexes

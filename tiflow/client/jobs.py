@@ -1,0 +1,433 @@
+"""The methods of the client that read and manage existing jobs."""
+
+import random
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Self
+
+from msgspec.structs import replace
+
+from tiflow import ids
+from tiflow.client.checkpoints import Checkpoints
+from tiflow.client.cluster import ClusterMethods
+from tiflow.client.fetch import Fetcher
+from tiflow.client.files import FileList, TaskFile, list_files
+from tiflow.client.logs import LogChunk, read_logs
+from tiflow.client.options import check_type
+from tiflow.client.results import Collector, Result
+from tiflow.client.submission import check
+from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.own_task import own_task
+from tiflow.spec.attempts import JobErrors, TaskAttempts
+from tiflow.spec.model import JobSpec
+from tiflow.spec.parse import master_work
+from tiflow.spec.python import calls
+from tiflow.spec.python.encoding import decode_plain
+from tiflow.spec.update import master_of
+from tiflow.spec.views import Ended, Explanation, JobChange, JobEvent, JobInfo, JobPage, JobStory, JobUpdate, TaskInfo
+
+POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
+LIST_MAX = 1_000
+NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
+
+
+class JobList(tuple[JobInfo, ...]):
+    """A page of jobs, as a tuple of `JobInfo`."""
+
+    next: int = 0  #: `before_uid` for the next page; 0 on the last page
+    warning: str = ""  #: why archived jobs are missing; "" if none are
+
+    @classmethod
+    def of(cls, page: JobPage) -> Self:
+        """Create a list from the answer of a master."""
+        listed = cls(page.jobs)
+        listed.next, listed.warning = page.next, page.warning
+        return listed
+
+
+class JobMethods(ClusterMethods):
+    """A part of `Client`, which sets the attributes."""
+
+    _executors: ExecutorChannels
+    _rng: random.Random
+
+    def get(self, id: str) -> JobInfo:
+        """Return the state and the progress of a job, and why its tasks wait. Raises NotFound."""
+        return self._masters.call(api.GetJob(id=id, waiter=own_task()))
+
+    def spec(self, id: str) -> JobSpec:
+        """Return the current description of a job, without the items of its tasks. Raises NotFound."""
+        spec = self._masters.call(api.GetJob(id=id, with_spec=True)).spec
+        assert spec is not None
+        return spec
+
+    def explain(self, id: str) -> tuple[Explanation, ...]:
+        """Explain why tasks of a job wait, for each group that has waiting tasks. Raises NotFound."""
+        return self._masters.call(api.ExplainJob(id=id))
+
+    def list(self, *, limit: int = 100, state: str = "", before_uid: int = 0) -> JobList:
+        """List jobs, the newest first, including archived ones.
+
+        Args:
+            limit: Maximum number of jobs.
+            state: Only list jobs in this state, for example "Running". Default: all states.
+            before_uid: The `next` of the previous page, to get the page after it.
+        """
+        return JobList.of(self._masters.call(api.ListJobs(limit=limit, state=state, before_uid=before_uid)))
+
+    def events(self, id: str) -> Iterator[JobEvent]:
+        """Yield the events in the history of a job, the oldest first. Raises NotFound."""
+        after = (0, 0)
+        while True:
+            request = api.JobEvents(id=id, after_revision=after[0], after_seq=after[1], limit=LIST_MAX)
+            events = self._masters.call(request).events
+            yield from events
+            if len(events) < LIST_MAX:
+                return
+            after = (events[-1].revision, events[-1].seq)
+
+    def story(self, id: str, *, group: str = "", index: int | None = None) -> JobStory:
+        """Return the history of the tasks of a job: placements, starts, ends and lost executors.
+
+        Args:
+            id: The job id.
+            group: Name of the task's group. Required with `index`.
+            index: Index of a task. Default: all tasks of the job.
+
+        Raises:
+            NotFound: The job or the task does not exist.
+        """
+        return self._masters.call(api.GetJobStory(id=id, group=group, index=index))
+
+    def cancel(self, id: str) -> JobInfo:
+        """Cancel a job. An ended job does not change.
+
+        Running tasks get SIGTERM, and SIGKILL after their grace period. Use `wait` to wait for their end.
+        """
+        return self._masters.call(api.CancelJob(id=id))
+
+    def pause(self, id: str) -> JobInfo:
+        """Stop placing tasks of a job. An ended job does not change.
+
+        Tasks that are already placed run to their end. The job master and the workers of a long-running job are
+        stopped, and resume from their checkpoints after `resume`.
+        """
+        return self._masters.call(api.PauseJob(id=id))
+
+    def resume(self, id: str) -> JobInfo:
+        """Resume a paused job."""
+        return self._masters.call(api.ResumeJob(id=id))
+
+    def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
+        """Run the failed and canceled tasks of an ended job again.
+
+        Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The timeouts of
+        the job and its counts of failures and retries start over.
+
+        Args:
+            id: The job id.
+            group: Only retry tasks of this group. Default: all groups.
+            tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
+
+        Raises:
+            NotFound: The job does not exist.
+            FailedPrecondition: The job has not ended or has no task to retry, or it cannot be retried because it is a
+                pool.
+            InvalidArgument: The job has no such group or task.
+        """
+        request = api.RetryJob(
+            id=id,
+            token=ids.new_uid(self._rng),  # generated once, so that a repeated request has no further effect
+            group=group,
+            tasks=tuple((index, index + 1) for index in sorted(set(tasks))),
+        )
+        return self._masters.call(request)
+
+    def restart(self, id: str, member: str = "") -> JobInfo:
+        """Start new attempts of the members of a long-running job. They continue from their checkpoints.
+
+        Running members are stopped first, and members that wait after a failure start at once. A job that has failed
+        or was canceled continues as a whole; workers that had succeeded do not run again.
+
+        Args:
+            id: The job id.
+            member: `master` or the name of a worker. Default: all members.
+
+        Raises:
+            NotFound: The job or the member does not exist.
+            FailedPrecondition: The job has no job master, has finished, or is being canceled.
+        """
+        return self._masters.call(api.RestartJob(id=id, token=ids.new_uid(self._rng), member=member))
+
+    def update(self, id: str, new: JobSpec | Mapping[str, Any]) -> JobChange:
+        """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes.
+
+        Example::
+
+            client.update("replicate", tiflow.load_job("replicate.toml"))
+            client.update("fake", {"worker-count": 8})
+
+        Args:
+            id: The job id.
+            new: The new description of the job, or only its complete new config. The config, the path, the retry
+                policy, and timeout, grace and limits may change.
+
+        Raises:
+            NotFound: The job does not exist.
+            InvalidArgument: The description is invalid, or the job type refuses the config. Nothing has changed.
+            FailedPrecondition: Another key differs, or the job has no job master or has finished.
+        """
+        if isinstance(new, Mapping):
+            old = self.spec(id)
+            work = master_of(old)
+            new = replace(old, groups=(replace(old.groups[0], work=master_work(work.type, new, work.path)),))
+        if not isinstance(new, JobSpec):
+            raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
+        spec = replace(new, id=id)
+        check(spec)
+        return self._masters.call(api.UpdateJob(spec))
+
+    def delete(self, id: str) -> None:
+        """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
+        self._masters.call(api.DeleteJob(id=id), done_if=NotFound)
+
+    def watch(self, id: str) -> Iterator[JobInfo]:
+        """Yield the state of a job now and after each change, until it has ended. Raises NotFound."""
+        for update in self._watch(id, 0, lambda: NO_ROWS):
+            yield update.job
+
+    def wait(self, id: str, *, timeout_s: float | None = None) -> JobInfo:
+        """Wait until a job has ended, and return its final state.
+
+        This does not raise if the job failed: check `JobInfo.state`.
+
+        Args:
+            id: The job id.
+            timeout_s: Maximum waiting time. Default: unlimited.
+
+        Raises:
+            NotFound: The job does not exist.
+            OutcomeUnknown: The job has not ended within `timeout_s`.
+        """
+        check_type("timeout_s", timeout_s, float | None)
+        pause_s = POLL_S_MIN
+        deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        while True:
+            job = self.get(id)
+            if job.ended:
+                return job
+            if deadline_s is None:
+                for update in self._watch(id, job.uid, lambda: NO_ROWS):
+                    job = update.job
+                if job.ended:
+                    return job
+                continue
+            if time.monotonic() >= deadline_s:
+                raise OutcomeUnknown(
+                    f"job {id} is still {job.state} after {timeout_s:g} s "
+                    f"({job.succeeded + job.failed + job.canceled + job.skipped} of {job.total} tasks have ended)"
+                )
+            time.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
+            pause_s = min(1.5 * pause_s, POLL_S_MAX)
+
+    def results(
+        self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
+    ) -> Generator[Result, None, None]:
+        """Yield the result of each task as soon as it is available, until the job has ended.
+
+        A result that is lost with its executor is computed again.
+
+        Example::
+
+            for result in client.results("wordcount", ordered=False):
+                print(result.index, result.value)
+
+        Args:
+            id: The job id.
+            ordered: Yield the results in the order of the tasks. With False, in the order in which the tasks end.
+            outcomes: For a task without a result, yield a `Result` with its error instead of raising TaskFailed.
+            pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
+                values are then replaced by a representation in JSON types.
+
+        Raises:
+            NotFound: The job does not exist.
+            TaskFailed: A task failed, was canceled or was skipped.
+        """
+        return self._results(id, 0, ordered=ordered, outcomes=outcomes, pickles=pickles)
+
+    def history(self, id: str) -> Iterator[Ended]:
+        """Yield the recorded ends of tasks up to now, the oldest first.
+
+        Commands that succeeded without a result are not recorded.
+        """
+        reader = _Position()
+        for update in self._watch(id, self.get(id).uid, lambda: reader.row):
+            for record in update.rows:
+                reader.row = record.row + 1
+                yield record
+            if reader.row >= update.job.result_rows:
+                return
+
+    def failures(self, id: str, *, limit: int = 10) -> tuple[Result, ...]:
+        """Return the first tasks of a job that failed after their last retry, with their errors. Raises NotFound."""
+        rows = (row for row in self.history(id) if row.outcome != "succeeded")
+        each = (
+            Result(row.group, index, None, row.error, row.attempt, "failed")
+            for row in rows
+            for index in range(row.start, row.stop)
+        )
+        return tuple(islice(each, limit))
+
+    def errors(self, id: str) -> JobErrors:
+        """Return the failed tasks of a job, grouped by their errors. Raises NotFound."""
+        return self._masters.call(api.GetErrors(id))
+
+    def attempts(self, id: str, index: int = 0, *, group: str = "main") -> TaskAttempts:
+        """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
+        return self._masters.call(api.GetAttempts(id, group, index))
+
+    def tasks(self, id: str, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+        """List the tasks of a job with their states.
+
+        Args:
+            id: The job id.
+            group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
+            start: Index of the first task, with `group`.
+            limit: Maximum number of tasks.
+
+        Raises:
+            NotFound: The job or the group does not exist.
+        """
+        return self._masters.call(api.ListTasks(id=id, group=group, start=start, limit=limit, waiter=own_task()))
+
+    def logs(
+        self,
+        id: str,
+        index: int = 0,
+        *,
+        group: str = "",
+        attempt: int = 0,
+        follow: bool = False,
+        stream: str = "",
+        tail_bytes: int = 0,
+        since_s: float = 0,
+    ) -> Iterator[LogChunk]:
+        """Yield the output of a task.
+
+        Example::
+
+            for chunk in client.logs("wordcount", 3, follow=True):
+                sys.stdout.buffer.write(chunk.data)
+
+        Args:
+            id: The job id.
+            index: Index of the task.
+            group: Name of the task's group. Default: the first group.
+            attempt: Number of the attempt. Default: the latest one.
+            follow: Wait for the task to start, and continue until it has ended.
+            stream: "stdout" or "stderr". Default: both.
+            tail_bytes: Only read the last bytes. Default: all.
+            since_s: Only read the output of the last seconds. Default: all.
+
+        Raises:
+            NotFound: The job, the task or its output does not exist. The message has the reason.
+        """
+        check_type("since_s", since_s, float)
+        job = self.get(id)
+        names = [progress.name for progress in job.groups]
+        group = group or names[0]
+        if group not in names:
+            raise NotFound(f"group {group} of job {id} not found; its groups are {', '.join(names)}")
+        total = job.groups[names.index(group)].total
+        if not 0 <= index < total:
+            raise NotFound(
+                f"task {index} of group {group} of job {id} not found; the group has {total} tasks, numbered from 0"
+            )
+        request = pb.LogsRequest(
+            job_uid=job.uid,
+            group=group,
+            index=index,
+            attempt=attempt,
+            follow=follow,
+            stream=stream,
+            tail_bytes=tail_bytes,
+            since_ms=round(since_s * 1_000),
+        )
+        return read_logs(self, self._executors, id, request)
+
+    def files(self, id: str) -> FileList:
+        """List the files that were kept for a job, as selected by its `outputs`. Raises NotFound.
+
+        Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
+        """
+        job = self._masters.call(api.GetJob(id=id, with_spec=True))
+        return list_files(self._executors, job, self.executors(), self.history(id))
+
+    def read_file(self, file: TaskFile) -> Iterator[bytes]:
+        """Yield the content of a file from `files`, in parts. Raises NotFound or Unavailable."""
+        request = pb.FetchRequest(
+            job_uid=file.job_uid, group=file.group, index=file.index, attempt=file.attempt, file=file.name
+        )
+        return self._executors.read(file.address, request)
+
+    def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
+        """Return the checkpoints of a long-running job.
+
+        Args:
+            id: The job id.
+            attempt: Attempt of the job master or worker that uses the checkpoints. Later attempts fence earlier ones.
+                Default: read-only access, which does not fence any attempt.
+            holder: Name of the worker. Default: the job master.
+            uid: Unique number of the submission. Default: the current job with this id.
+        """
+        return Checkpoints(self._masters, api.Holder(job_id=id, uid=uid, name=holder, attempt=attempt))
+
+    def _watch(
+        self, id: str, uid: int, from_row: Callable[[], int], fast: bool = False
+    ) -> Generator[JobUpdate, None, None]:
+        """Yield updates until the job has ended. A later job with the same id is ignored."""
+        bound = uid
+
+        def request() -> api.WatchJob:
+            return api.WatchJob(id=id, uid=bound, from_row=from_row(), waiter=own_task(), uncommitted=fast)
+
+        with closing(self._masters.stream(request)) as updates:
+            for update in updates:
+                bound = update.job.uid
+                yield update
+
+    def _results(
+        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, fast: bool = False
+    ) -> Generator[Result, None, None]:
+        bound = uid or self.get(id).uid
+
+        def states(group: str, start: int) -> dict[int, str]:
+            try:
+                return {task.index: task.state for task in self.tasks(id, group=group, start=start, limit=LIST_MAX)}
+            except NotFound:
+                return {}  # the group was dropped
+
+        fetch = Fetcher(self._masters, self._executors, id, bound)
+        decode = calls.decode if pickles else decode_plain
+        collector = Collector(
+            lambda from_row: self._watch(id, bound, from_row, fast), fetch, states, decode, fast=fast
+        )
+        try:
+            for result in collector.ordered() if ordered else collector.arrivals():
+                if not (outcomes or result.ok):
+                    raise TaskFailed(result.error, id, result.group, result.index)
+                yield result
+                del result  # free its memory while waiting for the next one
+        finally:
+            collector.close()
+
+
+@dataclass
+class _Position:
+    row: int = 0  #: next row to read
