@@ -59,7 +59,7 @@ class TaskUser(NamedTuple):
             os.fchown(fd, self.uid, self.gid)  # programs open /dev/stdout
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
-        # the kernel drops capabilities by itself only if the previous user was root
+        # the kernel drops capabilities automatically only if the previous user was root
         header = struct.pack("Ii", _CAPABILITY_VERSION, 0)
         if _libc.capset(header, bytes(24)) or _libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
             raise OSError(ctypes.get_errno(), "capabilities cannot be dropped")

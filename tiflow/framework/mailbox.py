@@ -112,7 +112,7 @@ class Outbox:
 
 
 class _Sender(Struct):
-    """What the receiver remembers of one sender."""
+    """The state that the receiver keeps for each sender."""
 
     lock: asyncio.Lock
     attempt: int = 0  #: newest attempt of the sender

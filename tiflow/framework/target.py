@@ -20,8 +20,8 @@ CURSORS = sa.Table(
     sa.Column("position", sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb"), nullable=False),
 )
 IDLE_MARGIN_S = 2
-#: by dialect: lets the server end a connection that is idle for so many seconds. The transaction of a machine that is
-#: frozen or gone would otherwise keep its locks for hours
+#: by dialect: lets the server end a connection that is idle for the given seconds. The transaction of a machine that
+#: is frozen or gone would otherwise keep its locks for hours
 _LIMIT_IDLE = {
     "mysql": "SET SESSION wait_timeout = {}",
     "mariadb": "SET SESSION wait_timeout = {}",

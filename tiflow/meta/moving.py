@@ -1,7 +1,7 @@
 """A database while the metadata moves to it or from it. All methods block, and raise SQLAlchemyError.
 
 During a move to it, its owner is "<cluster id>/<random>". Each transaction checks that, so a former leader's move
-fails as soon as another one has begun, and nobody uses a database that is incomplete.
+fails as soon as another one has begun, and an incomplete database is never used.
 """
 
 import os

@@ -74,7 +74,7 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
 
 
 class NodeStatus(Struct, frozen=True, kw_only=True):
-    """The status of a master, as reported by itself."""
+    """The status that a master reports."""
 
     name: str
     address: str

@@ -192,7 +192,7 @@ class Fetched:
 class LocalTarget:
     """A local directory to write to.
 
-    Whoever can write to it must not gain the rights of the executor. So symbolic links below the directory are not
+    Users with write access must not gain the rights of the executor. So symbolic links below the directory are not
     followed: where the source has a directory, a link is replaced by one. The bits for setuid and setgid are dropped,
     because copies belong to the executor's user and not to the owner of the source.
     """
@@ -338,7 +338,7 @@ def _enter_to_write(directory: int, name: bytes) -> int:
     fd = _enter(directory, name)
     path = f"/proc/self/fd/{fd}"
     if not os.access(path, os.W_OK | os.X_OK):
-        with suppress(PermissionError):  # it belongs to somebody else
+        with suppress(PermissionError):  # it belongs to another user
             os.chmod(path, 0o700)
     return fd
 
