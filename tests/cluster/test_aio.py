@@ -49,7 +49,12 @@ async def from_aio(value: Any) -> Any:
     return [item async for item in value] if inspect.isasyncgen(value) else await value
 
 
-@pytest.mark.parametrize(("module", "get"), [(tiflow, from_sync), (tiflow.aio, from_aio)], ids=["sync", "aio"])
+both_clients = pytest.mark.parametrize(
+    ("module", "get"), [(tiflow, from_sync), (tiflow.aio, from_aio)], ids=["sync", "aio"]
+)
+
+
+@both_clients
 async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module: Any, get: Any):
     client = pickle.loads(pickle.dumps(module.Client(cluster.master_addrs)))
     sizes = [100_000, *[1, 2] * 1_000]
@@ -76,6 +81,76 @@ async def test_the_same_scenario_runs_with_both_clients(cluster: Cluster, module
         await get(each.delete())
     await get(client.schedules.delete("yearly"))
     await get(client.close())
+
+
+@both_clients
+async def test_run_and_map_return_values_and_raise_failures(cluster: Cluster, module: Any, get: Any):
+    client = module.Client(cluster.master_addrs)
+    assert await get(client.run(dict)) == {}
+    assert await get(client.run(lambda *args: args, (1, 2), {3})) == ((1, 2), {3})
+    assert await get(client.map(pow, range(300), [2] * 200)) == [n * n for n in range(200)]
+    assert await get(client.map(abs, [])) == []
+    with pytest.raises(tiflow.TaskFailed, match=r"task 1 .*ValueError"):
+        await get(client.map(int, "1x", retry=ONCE))
+    with pytest.raises(tiflow.InvalidArgument, match="function = 'math:sqrt'"):
+        await get(client.run("math:sqrt", 4))
+    await get(client.close())
+
+
+@both_clients
+async def test_jobs_are_yielded_as_they_end(cluster: Cluster, module: Any, get: Any):
+    client = module.Client(cluster.master_addrs)
+    step = next if module is tiflow else anext
+    slow = await get(client.run_command(["true"], selectors=["missing"]))
+    failed = await get(client.run_command(["false"], retry=ONCE))
+    jobs = client.as_completed([slow, failed, failed])
+    assert await get(step(jobs)) is failed
+    with pytest.raises(tiflow.OutcomeUnknown, match=f"job {slow.id} has not ended after 0.01 s"):
+        await get(client.as_completed([failed, slow], 0.01))
+    await get(slow.cancel())
+    assert await get(jobs) == [slow]
+    assert await get(client.as_completed([slow, failed], 0)) == [failed, slow]
+
+    await get(slow.delete())
+    await get(client.run_python(abs, [], id=slow.id))
+    with pytest.raises(tiflow.NotFound, match="deleted"):
+        await get(client.as_completed([slow]))
+    with pytest.raises(tiflow.InvalidArgument, match="must be a handle"):
+        await get(client.as_completed([slow.id]))
+    await get(client.close())
+
+
+@both_clients
+async def test_a_terminal_shows_a_bar_on_request(
+    cluster: Cluster, module: Any, get: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "100")
+    client = module.Client(cluster.master_addrs)
+    job = await get(client.run_command(["true"], count=3))
+    for options in ({"progress": True}, {"progress": True, "timeout_s": 600}, {}):
+        assert (await get(job.wait(**options))).state == "Finished"
+        assert ("100% 3 ok" in capsys.readouterr().err) == bool(options)
+    await get(client.close())
+
+
+async def test_canceling_run_map_and_as_completed_does_not_cancel_jobs(client: tiflow.aio.Client, cluster: Cluster):
+    tasks = [
+        asyncio.ensure_future(client.run(abs, 1, id="run", selectors=["missing"])),
+        asyncio.ensure_future(anext(client.map(abs, [1], id="map", selectors=["missing"]))),
+    ]
+    with tiflow.Client(cluster.master_addrs) as other:
+        await until(lambda: {"run", "map"} <= {job.id for job in other.list()})
+    jobs = [await client.job(id) for id in ("run", "map")]
+    await until(lambda: calls() == 2)
+    tasks.append(asyncio.ensure_future(anext(client.as_completed(jobs))))
+    await until(lambda: calls() == 3)
+    for task in tasks:
+        task.cancel()
+    await until(lambda: calls() == 0)
+    for job in jobs:
+        assert not (await job.info()).ended
+        await job.cancel()
 
 
 async def test_a_pool_is_awaited(client: tiflow.aio.Client):

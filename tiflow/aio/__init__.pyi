@@ -4,7 +4,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from typing import Any, Self, Unpack
 
-from tiflow.aio.pool import Pool
+from tiflow.aio.pool import Pool, T
 from tiflow.client.files import FileList, TaskFile
 from tiflow.client.jobs import JobList
 from tiflow.client.logs import LogChunk
@@ -69,6 +69,17 @@ class Client:
         """Close all connections. Calls that have not returned raise OutcomeUnknown."""
     async def submit(self, spec: JobSpec, *, from_job: str = "") -> JobHandle:
         """Submit a job from a description, for example from a job file."""
+    async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
+        """Call `function(*args)` on an executor, as a job with one task, and return its value."""
+    def map(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **options: Unpack[TaskOptions],
+    ) -> AsyncGenerator[T]:
+        """Yield the values of `function` for the items in order, like the built-in `map`."""
     async def run_python(
         self,
         function: str | Callable[..., Any],
@@ -103,6 +114,8 @@ class Client:
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster."""
     async def job(self, id: str) -> JobHandle:
         """Return a handle for an existing job. Raises NotFound."""
+    def as_completed(self, jobs: Iterable[JobHandle], timeout_s: float | None = None) -> AsyncGenerator[JobHandle]:
+        """Yield each of the jobs once, when it has ended."""
     async def get(self, id: str) -> JobInfo:
         """Return the state and the progress of a job, and why its tasks wait. Raises NotFound."""
     async def spec(self, id: str) -> JobSpec:
@@ -131,7 +144,7 @@ class Client:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
     def watch(self, id: str) -> AsyncGenerator[JobInfo]:
         """Yield the state of a job now and after each change, until it has ended. Raises NotFound."""
-    async def wait(self, id: str, *, timeout_s: float | None = None) -> JobInfo:
+    async def wait(self, id: str, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until a job has ended, and return its final state."""
     def results(
         self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
@@ -201,7 +214,7 @@ class JobHandle:
     fast: bool = False
     async def info(self) -> JobInfo:
         """Return the state and the progress of the job. See `Client.get`."""
-    async def wait(self, *, timeout_s: float | None = None) -> JobInfo:
+    async def wait(self, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until the job has ended, and return its final state. See `Client.wait`."""
     def results(
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True

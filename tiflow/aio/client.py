@@ -33,6 +33,7 @@ def _derive(method: Callable[..., Any]) -> Any:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 return await call(self, *args, **options)
+        options.pop("progress", None)
         try:
             return await call(self, *args, timeout_s=0, **options)
         except OutcomeUnknown as error:

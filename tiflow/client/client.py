@@ -2,17 +2,18 @@
 
 import os
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Any, Self, TypeVar, Unpack
 
 from msgspec.structs import replace
 
 from tiflow import ids
 from tiflow.client.handle import JobHandle
-from tiflow.client.jobs import JobMethods
+from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
     JobOptions,
     PoolOptions,
@@ -27,9 +28,9 @@ from tiflow.client.options import (
 from tiflow.client.pool import PoolExecutor
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
-from tiflow.client.submission import check, check_imported, current_directory, python_work
+from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking
 from tiflow.clock import SystemClock
-from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
 from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
@@ -44,6 +45,9 @@ from tiflow.spec.sources import with_items
 from tiflow.values import parse_addresses
 
 DEFAULT_MASTER_ADDRS = "127.0.0.1:10240"
+ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
+
+T = TypeVar("T")
 
 
 class Client(JobMethods):
@@ -162,6 +166,62 @@ class Client(JobMethods):
             else:
                 job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
         return JobHandle(self, job.id, job.uid)
+
+    def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
+        """Call `function(*args)` on an executor, as a job with one task, and return its value.
+
+        Example::
+
+            assert client.run(pow, 2, 10, priority=80) == 1024
+
+        Args:
+            function: The function. Use `functools.partial` to pass keyword arguments to it.
+            args: Its arguments.
+            options: See `TaskOptions`.
+
+        Raises:
+            TaskFailed: The function failed in its last attempt, or the job was canceled.
+            InvalidArgument, AlreadyExists, ResourceExhausted: See `run_python`.
+        """
+        return next(self._call_each(function, [args], options))
+
+    def map(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **options: Unpack[TaskOptions],
+    ) -> Generator[T, None, None]:
+        """Yield the values of `function` for the items in order, like the built-in `map`.
+
+        All calls are submitted at once, as one job. It keeps running if you stop reading its values.
+
+        Example::
+
+            assert list(client.map(pow, [2, 3], [10, 2])) == [1024, 9]
+
+        Args:
+            function: The function.
+            items: Its first argument for each call.
+            more: Its further arguments. The shortest iterable determines the number of calls.
+            options: See `TaskOptions`.
+
+        Raises:
+            TaskFailed: A call failed in its last attempt, or was canceled. The values before it were yielded.
+            InvalidArgument, AlreadyExists, ResourceExhausted: See `run_python`.
+        """
+        if callable(function) and not more:  # faster: without a wrapper, the function can be sent by name
+            return (result.value for result in self.run_python(function, iter(items), **options).results())
+        return self._call_each(function, zip(items, *more, strict=False), options)
+
+    def _call_each(
+        self, function: Callable[..., T], rows: Iterable[tuple[Any, ...]], options: TaskOptions
+    ) -> Generator[T, None, None]:
+        if not callable(function):
+            raise InvalidArgument(f"function = {function!r:.80}: must be a function; run_python also accepts a name")
+        job = self.run_python(unpacking(function), map(list, rows), **options)  # tuples would have to be pickled
+        return (result.value for result in job.results())
 
     def run_python(
         self,
@@ -322,3 +382,49 @@ class Client(JobMethods):
     def job(self, id: str) -> JobHandle:
         """Return a handle for an existing job. Raises NotFound."""
         return JobHandle(self, id, self.get(id).uid)
+
+    def as_completed(
+        self, jobs: Iterable[JobHandle], timeout_s: float | None = None
+    ) -> Generator[JobHandle, None, None]:
+        """Yield each of the jobs once, when it has ended.
+
+        As in `concurrent.futures`, failed and canceled jobs are yielded, too, and reading their results raises.
+
+        Example::
+
+            for job in client.as_completed(jobs):
+                print(job.id, [result.value for result in job.results()])
+
+        Args:
+            jobs: Handles of the jobs.
+            timeout_s: Time limit for all jobs, from the start of the iteration. Default: unlimited.
+
+        Raises:
+            NotFound: A job was deleted.
+            OutcomeUnknown: Some jobs have not ended within `timeout_s`. They keep running.
+        """
+        check_type("timeout_s", timeout_s, float | None)
+        began_s, pause_s = time.monotonic(), POLL_S_MIN
+        pending: dict[int, JobHandle] = {}
+        for index, job in enumerate(jobs):
+            if not hasattr(job, "uid"):  # handles of tiflow.aio have another class
+                raise InvalidArgument(f"jobs[{index}] = {job!r:.80}: must be a handle, as client.job(ID) returns it")
+            pending.setdefault(job.uid, job)
+        while True:  # polls, because a stream for each job would need a thread for each job
+            left_s = float("inf") if timeout_s is None else began_s + timeout_s - time.monotonic()
+            ended = []
+            for job in pending.values():
+                info = self.get(job.id)
+                if info.uid != job.uid:
+                    raise NotFound(f"job {job.id} was deleted, and another job has its id")
+                if info.ended:
+                    ended.append((info.ended_at_ms or 0, job.uid))
+            for _, uid in sorted(ended):
+                yield pending.pop(uid)
+            if not pending:
+                return
+            if left_s <= 0:
+                first = next(iter(pending.values())).id
+                raise OutcomeUnknown(f"job {first} has not ended after {timeout_s:g} s (jobs left: {len(pending)})")
+            time.sleep(min(max(pause_s, POLL_S_MIN * len(pending)), ROUND_PAUSE_S_MAX, left_s))
+            pause_s = min(1.5 * pause_s, POLL_S_MAX)

@@ -43,14 +43,14 @@ class JobHandle:
         """Return the state and the progress of the job. See `Client.get`."""
         return self.client.get(self.id)
 
-    def wait(self, *, timeout_s: float | None = None) -> JobInfo:
+    def wait(self, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until the job has ended, and return its final state. See `Client.wait`."""
-        if timeout_s is None:  # a single request is enough if there is nothing to explain
+        if timeout_s is None and not progress:  # a single request is enough if there is nothing to explain
             with suppress(NotFound):
                 job = deque(self.client._watch(self.id, self.uid, lambda: NO_ROWS), maxlen=1)[0].job
                 if job.state == "Finished" and job.succeeded == job.total and not job.long_running:
                     return job
-        return self.client.wait(self.id, timeout_s=timeout_s)
+        return self.client.wait(self.id, timeout_s=timeout_s, progress=progress)
 
     def results(
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True

@@ -2,6 +2,7 @@
 
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from tiflow.client.fetch import Fetcher
 from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import check_type
+from tiflow.client.progress import follow
 from tiflow.client.results import Collector, Result
 from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
@@ -202,7 +204,7 @@ class JobMethods(ClusterMethods):
         for update in self._watch(id, 0, lambda: NO_ROWS):
             yield update.job
 
-    def wait(self, id: str, *, timeout_s: float | None = None) -> JobInfo:
+    def wait(self, id: str, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until a job has ended, and return its final state.
 
         This does not raise if the job failed: check `JobInfo.state`.
@@ -210,23 +212,29 @@ class JobMethods(ClusterMethods):
         Args:
             id: The job id.
             timeout_s: Maximum waiting time. Default: unlimited.
+            progress: Show the progress on stderr: a bar in a terminal, otherwise a line every few seconds.
 
         Raises:
             NotFound: The job does not exist.
             OutcomeUnknown: The job has not ended within `timeout_s`.
         """
         check_type("timeout_s", timeout_s, float | None)
+        states = self._states(id, timeout_s)
+        return follow(states, lambda: self.get(id).waiting) if progress else deque(states, maxlen=1)[0]
+
+    def _states(self, id: str, timeout_s: float | None) -> Iterator[JobInfo]:
+        """Yield states of a job until it has ended. Raises the errors of `wait`."""
         pause_s = POLL_S_MIN
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
-            job = self.get(id)
+            yield (job := self.get(id))
             if job.ended:
-                return job
+                return
             if deadline_s is None:
                 for update in self._watch(id, job.uid, lambda: NO_ROWS):
-                    job = update.job
+                    yield (job := update.job)
                 if job.ended:
-                    return job
+                    return
                 continue
             if time.monotonic() >= deadline_s:
                 raise OutcomeUnknown(

@@ -65,6 +65,16 @@ def python_work(
     return work, tuple(blocks)
 
 
+def unpacking(function: Callable[..., Any]) -> Callable[[Sequence[Any]], Any]:
+    """Return a function that calls `function(*item)`. It has the same name, by which masters estimate run times."""
+
+    def call(item: Sequence[Any]) -> Any:
+        return function(*item)
+
+    call.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
+    return call
+
+
 def _encode_item(item: object, index: int) -> Raw:
     try:
         return Raw(calls.encode(item))

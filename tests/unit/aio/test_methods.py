@@ -43,7 +43,7 @@ def members(definition: ast.ClassDef, wrapper: type) -> Iterator[str]:
 
 
 def stub() -> str:
-    imports = {"AsyncGenerator": "from collections.abc import AsyncGenerator"}
+    imports = {"AsyncGenerator": "from collections.abc import AsyncGenerator", "T": "from tiflow.aio.pool import T"}
     lines = [f"__all__ = {tiflow.aio.__all__}"]
     for sync, wrapper in Wrapper._classes.items():
         lines += [f"class {sync.__name__}:", f'    """{wrapper.__doc__}"""', CLIENT * (sync is tiflow.Client)]

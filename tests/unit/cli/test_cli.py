@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from tiflow.cli.common import span
 from tiflow.cli.main import COMMANDS, cli, main
-from tiflow.cli.progress import Rate, counts
 from tiflow.cli.tasks import Task
+from tiflow.client.progress import Rate, counts
 from tiflow.errors import NotFound
 from tiflow.spec.health import diagnose
 from tiflow.spec.views import GroupProgress, JobInfo, MasterInfo

@@ -42,7 +42,7 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
       tiflow job run examples/wordcount.toml
       tiflow job run examples/wordcount.toml --output counts.jsonl
     """
-    from tiflow.cli.progress import follow
+    from tiflow.client.progress import follow
 
     spec = _load(file, job_id)
     with connect(master_addrs) as client, open_results(output) as results_file:

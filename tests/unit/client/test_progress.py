@@ -2,7 +2,7 @@
 
 import pytest
 
-from tiflow.cli import progress
+from tiflow.client import progress
 from tiflow.spec.views import GroupProgress, JobInfo
 
 

@@ -1,0 +1,125 @@
+"""Progress of a job on stderr: a bar on a terminal, otherwise a line every few seconds."""
+
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from tiflow.terminal import escape
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+    from tiflow.spec.views import JobInfo
+
+LINE_EVERY_S = 4.9  #: a little less than the time between two updates of a job that does not change
+IDLE_S = 3.0  #: time without a running task after which the reason is shown
+RATE_OVER_S = 3.0
+
+
+def follow(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
+    """Show updates until they end. Return the last one.
+
+    Args:
+        reasons: Returns why tasks wait. It is called when none has run for a while.
+    """
+    return _bar(updates, reasons) if sys.stderr.isatty() else _lines(updates, reasons)
+
+
+class Rate:
+    """Rate at which tasks end, averaged over the last few seconds."""
+
+    def __init__(self) -> None:
+        self._points: deque[tuple[float, int]] = deque()
+
+    def add(self, now_s: float, ended: int) -> float:
+        self._points.append((now_s, ended))
+        while now_s - self._points[0][0] > RATE_OVER_S and len(self._points) > 2:
+            self._points.popleft()
+        first_s, first = self._points[0]
+        return (ended - first) / (now_s - first_s) if now_s > first_s else 0.0
+
+
+def counts(info: "JobInfo") -> str:
+    """Format the tasks by state, for example `120 ok, 3 failed, 8 running`. Zeros are left out."""
+    waiting = info.total - _ended(info) - info.running
+    named = {
+        "ok": info.succeeded,
+        "failed": info.failed,
+        "canceled": info.canceled,
+        "skipped": info.skipped,
+        "running": info.running,
+        "waiting": waiting,
+    }
+    return ", ".join(f"{number} {name}" for name, number in named.items() if number) or "no tasks yet"
+
+
+def _ended(info: "JobInfo") -> int:
+    return info.succeeded + info.failed + info.canceled + info.skipped
+
+
+class _Idle:
+    """Finds out why tasks wait, once none has run for IDLE_S. The members of a long-running job should all run, so it
+    asks about them every IDLE_S."""
+
+    def __init__(self, reasons: Callable[[], Sequence[str]]) -> None:
+        self._reasons = reasons
+        self._since_s = time.monotonic()
+        self._of_members = ""
+
+    def reason(self, info: "JobInfo") -> str:
+        now_s = time.monotonic()
+        if info.has_members and not info.ended:
+            if now_s - self._since_s >= IDLE_S:
+                self._since_s, self._of_members = now_s, next(iter(self._reasons()), "")
+            return self._of_members
+        if info.running or info.ended or _ended(info) == info.total:
+            self._since_s = now_s
+        if now_s - self._since_s < IDLE_S:
+            return ""
+        return next(iter(self._reasons()), "")
+
+
+def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
+    printed_s, idle, info = time.monotonic(), _Idle(reasons), None
+    for info in updates:
+        if time.monotonic() - printed_s >= LINE_EVERY_S:
+            printed_s = time.monotonic()
+            sys.stderr.write(f"{info.state}: {escape(idle.reason(info)) or counts(info)}\n")
+    assert info is not None, "a watch begins with the job as it is"
+    return info
+
+
+def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
+    rate, idle, info = Rate(), _Idle(reasons), None
+    with _progress() as progress:
+        bar = progress.add_task("", total=None, state="", counts="", rate="")
+        for info in updates:
+            speed = rate.add(time.monotonic(), _ended(info))
+            progress.update(
+                bar,
+                total=info.total,
+                completed=_ended(info),
+                state=info.state,
+                counts=escape(idle.reason(info)) or counts(info),
+                rate=f"{speed:,.0f}/s" if speed >= 10 else f"{speed:.1f}/s",
+            )
+    assert info is not None, "a watch begins with the job as it is"
+    return info
+
+
+def _progress() -> "Progress":
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+    return Progress(
+        TextColumn("{task.fields[state]}"),
+        BarColumn(bar_width=30),
+        TextColumn("{task.percentage:>3.0f}%"),
+        TextColumn("{task.fields[counts]}", markup=False),
+        TextColumn("{task.fields[rate]}"),
+        TimeElapsedColumn(),
+        console=Console(stderr=True),
+        redirect_stdout=False,  # the output of other threads would go to stderr
+    )
