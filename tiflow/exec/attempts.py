@@ -41,6 +41,7 @@ _SCHEMA = """
 """
 _USED_BYTES = """SELECT (page_count - freelist_count) * page_size
     FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
+_DROP_OLDEST = "DELETE FROM attempts WHERE rowid < (SELECT min(rowid) + 256 FROM attempts)"
 #: the fields of `Attempt` after the executor
 _EACH = """grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us / tasks / 1e3,
     nullif(cpu_us, 0) / tasks / 1e6, nullif(memory_bytes, 0), exit_code, reason"""
@@ -118,10 +119,10 @@ class AttemptStore:
                 self._db.executescript(_SCHEMA)
             with self._db:
                 return work(self._db)
-        except (sqlite3.Error, OSError, OverflowError) as error:
+        except (sqlite3.Error, OSError, OverflowError, UnicodeError) as error:
             log.warning("attempts_unavailable", throttle="attempts", path=self._path, error=str(error))
             self._disconnect()
-            if type(error) is sqlite3.DatabaseError:  # damaged, for example by a power failure
+            if _is_damage(error):  # for example by a power failure
                 with suppress(OSError):
                     os.unlink(self._path)
             raise Unavailable(f"{self._path}: {error}") from None
@@ -130,10 +131,17 @@ class AttemptStore:
         # many rows per statement, because each statement hands the GIL to the event loop and back
         for at in range(0, len(rows), 64):
             while db.execute(_USED_BYTES).fetchone()[0] > self._bytes_max * 0.9:
-                db.execute("DELETE FROM attempts WHERE rowid < (SELECT min(rowid) + 256 FROM attempts)")
+                if not db.execute(_DROP_OLDEST).rowcount:
+                    raise sqlite3.DatabaseError("the list of free pages is damaged")
             part = rows[at : at + 64]
             marks = ",".join([f"({','.join('?' * len(part[0]))})"] * len(part))
             db.execute(f"INSERT INTO attempts VALUES {marks}", [value for row in part for value in row])
+
+
+def _is_damage(error: Exception) -> bool:
+    """Whether the content of the file is the cause, and not the disk or the request."""
+    code = getattr(error, "sqlite_errorname", "")  # of a damaged schema or header
+    return type(error) in (sqlite3.DatabaseError, UnicodeDecodeError) or code in ("SQLITE_ERROR", "SQLITE_READONLY")
 
 
 def _of_tasks(db: sqlite3.Connection, job: tuple[int, int], request: pb.AttemptsRequest) -> list[Any]:

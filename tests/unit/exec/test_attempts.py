@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from msgspec import msgpack
 
 from tiflow.exec.actions import Assignment, EndedAttempt
@@ -29,6 +30,30 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
     assert await kept("another cluster") == []
     await store.forget([7])
     assert await kept("c") == []
+    await store.close()
+
+
+@pytest.mark.parametrize("damage", ["schema", "encoding", "free pages"])
+async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp_path: Path, damage: str):
+    async def record(count: int) -> None:
+        store.add("c", [EndedAttempt(ASSIGNMENT, 0, at, 1, "failed", 5, "x" * 300, 1) for at in range(count)], 1)
+        await store.flush()
+
+    store = AttemptStore(str(path := tmp_path / "attempts.db"), bytes_max=1 << 17)
+    await record(1_000)
+    await store.forget([7])
+    await store.close()
+    data = path.read_bytes()
+    damaged = {
+        "schema": data.replace(b"tasks, attempt", b"tasks_ attempt"),
+        "encoding": data.replace(b"CREATE TABLE", b"CREATE \xffABLE"),
+        "free pages": data[:32] + bytes(8) + data[40:],
+    }
+    path.write_bytes(damaged[damage])
+    await record(1)
+    await record(1)
+
+    assert msgpack.decode(await store.read(pb.AttemptsRequest(cluster_id="c", job_uid=7, to_ms=1 << 53, limit=9)))
     await store.close()
 
 
