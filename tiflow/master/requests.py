@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
+from tiflow.master.slices import next_turn
 from tiflow.master.state_reader import reads_stale
 from tiflow.rpc.api import METHODS, Request, check_request_size, decode_reply, decode_request, encode, encode_request
 from tiflow.rpc.callers import FORWARDED, USER
@@ -119,6 +120,9 @@ class Api:
     async def compute(self, work: Callable[[], T], by: str) -> T:
         current_caller.set(by)
         return await offload(work)
+
+    async def next_turn(self) -> None:
+        await next_turn()
 
     def _check_leader(self, kind: type[Request[Any]]) -> None:
         """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""

@@ -1,17 +1,19 @@
 """One action for many jobs."""
 
 import asyncio
+from contextlib import suppress
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.web.engine import JobError
 from tiflow.web.jobs import JobFilter, find_jobs
-from tiflow.web.route import PAGE_SIZE_MAX, Call, Parameters
+from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20
+BULK_S_MAX = ANSWER_S_MAX - 5  #: then it answers with what it has done
 _ORDERS: dict[str, Any] = {"cancel": api.CancelJob, "pause": api.PauseJob, "resume": api.ResumeJob}
 
 
@@ -34,6 +36,7 @@ class BulkResult(Struct, frozen=True):
 
 async def change_jobs(call: Call) -> BulkResult:
     bulk: Bulk = call.body
+    until_s = asyncio.get_running_loop().time() + BULK_S_MAX
     if bool(bulk.ids) == (bulk.filter is not None):
         raise InvalidArgument("body: must have either ids or filter")
     if bulk.filter == JobFilter():
@@ -50,13 +53,19 @@ async def change_jobs(call: Call) -> BulkResult:
     async def change() -> None:
         for id in left:
             request = api.DeleteJob(id) if bulk.action == "delete" else _ORDERS[bulk.action](id, bulk.reason)
+            result.errors[id] = JobError(OutcomeUnknown.code, "no answer in time; repeat the action for this job")
             try:
                 await call.ask(request)
+                del result.errors[id]
             except TiflowError as error:
                 result.errors[id] = JobError(error.code, str(error))
 
     if not call.query.dry_run:
-        await asyncio.gather(*(change() for _ in range(AT_ONCE)))
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                await asyncio.gather(*(change() for _ in range(AT_ONCE)))
+        untouched = JobError(Unavailable.code, "not started in time; repeat the action for this job")
+        result.errors.update(dict.fromkeys(left, untouched))
     return result
 
 

@@ -21,6 +21,7 @@ async def read_executor(call: Call, uid: str, method: str, request: Any) -> Asyn
     relayed = api.ReadExecutor(uid, method, request.SerializeToString())
     async with aclosing(call.master.stream(relayed, call.by)) as replies:
         async for reply in replies:
+            await call.master.next_turn()
             yield REPLIES[method].FromString(reply)
 
 

@@ -11,13 +11,17 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Framework, JobSpec, Selector
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
-from tiflow.web.route import BODY_VALUES_MAX, Parameters
+from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
 OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
 MASK = "******"
 _SECRET_KEY = re.compile(r"pass|pwd|secret|token|key|credential|auth|dsn", re.IGNORECASE)
-_PASSWORD = re.compile(r"(://[^/:@\s]{0,200}:)[^/\s]{1,500}@")
+_SECRET_VALUE = re.compile(
+    rf"""((?:{_SECRET_KEY.pattern}|sig)[\w-]{{0,20}} ?= ?)(?:'[^']*'|"[^"]*"|[^\s&;]+)""", re.IGNORECASE
+)
+SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
+TOML_STEPS_MAX = 1_000_000
 
 
 class EngineSelector(Parameters, frozen=True):
@@ -102,16 +106,26 @@ def master_view(info: MasterInfo) -> Master:
 
 def spec_of(job: EngineJob) -> JobSpec:
     """Raises InvalidArgument."""
-    if sum(map(job.config.count, b",[{")) > BODY_VALUES_MAX:  # base64 has hidden them from the check of the body
+    is_json = job.config.lstrip().startswith(b"{")
+    if not is_json:
+        _check_toml_size(job.config)
+    elif has_too_many_values(job.config):  # base64 has hidden them from the check of the body
         raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values")
     try:
-        text = job.config.decode()
-        config = json.decode(text) if text.lstrip().startswith("{") else tomllib.loads(text)
+        config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
     except ValueError as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
     spec = parse_job({"type": OUR_TYPES.get(job.type, job.type), "config": config}, "body", None, job.id)
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
     return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
+
+
+def _check_toml_size(data: bytes) -> None:
+    """tomllib copies the whole path for each part of a dotted key, so a key of 100 KB would take 10 GB."""
+    if (values := sum(map(data.count, b",[{.\n"))) > BODY_VALUES_MAX:
+        raise InvalidArgument(f"config: must have at most {BODY_VALUES_MAX} values, lines and dots; use JSON")
+    if values * (dots := max(line.count(b".") for line in data.split(b"\n"))) > TOML_STEPS_MAX:
+        raise InvalidArgument(f"config: has a line with {dots} dots, which is too many; split it, or use JSON")
 
 
 def _as_json(member: MemberInfo) -> MemberInfo:
@@ -122,18 +136,28 @@ def _as_json(member: MemberInfo) -> MemberInfo:
     return member
 
 
-def _masked(value: Any, name: str = "") -> Any:
+def _masked(value: Any, name: str = "", depth: int = 0) -> Any:
     """Return a value for JSON, without binary fields, the values of variables, and what looks like a secret."""
+    if (depth := depth + 1) > SHOWN_DEPTH_MAX:
+        return MASK
     match value:
         case Struct():
-            return {key: _masked(one, key) for key, one in asdict(value).items() if not isinstance(one, bytes)}
+            return {key: _masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
         case dict():
             return {
-                str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else _masked(one, str(key))
+                str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else _masked(one, str(key), depth)
                 for key, one in value.items()
             }
         case tuple() | list():
-            return [_masked(one) for one in value]
-        case str():
-            return _PASSWORD.sub(rf"\1{MASK}@", value)
+            return [_masked(one, "", depth) for one in value]
+        case str() if len(value) <= SHOWN_CHARS_MAX:
+            return _SECRET_VALUE.sub(rf"\1{MASK}", re.sub(r"\S+", _without_password, value))
     return value if value is None or isinstance(value, int | float) else MASK
+
+
+def _without_password(word: re.Match[str]) -> str:
+    """Mask `scheme://user:password@host` and `user:password@tcp(host)`. A password may contain `/` and `@`."""
+    login, _, host = word[0].rpartition("@")
+    user = re.match(r".*?://", login) or re.match(r"(?=\w*\(|/)", host)
+    colon = login.find(":", user.end()) if user else -1
+    return word[0] if colon < 0 else f"{login[:colon]}:{MASK}@{host}"

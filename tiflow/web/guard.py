@@ -47,8 +47,9 @@ class Guard:
 
         app, headers = self._app, Headers(scope=scope)
         try:
-            if scope["path"] not in OPEN_PATHS:
+            if scope["path"] not in OPEN_PATHS or scope["path"] == "/metrics/jobs":  # it shows ids of jobs
                 self._check_host(headers.get("host", ""))
+            if scope["path"] not in OPEN_PATHS:
                 self._check_certificate(scope.get("state", {}).get(COMMON_NAME))
             if scope["method"] not in ("GET", "HEAD"):
                 _check_change(headers)

@@ -57,8 +57,10 @@ async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
                 yield b""
         if not update.rows:
             return
+        await call.master.next_turn()
         async for part in _page(call, update):
             yield part
+            await call.master.next_turn()
         uid, from_row = update.job.uid, update.rows[-1].row + 1
 
 

@@ -54,6 +54,9 @@ class Master(Protocol):
     async def compute(self, work: Callable[[], T], by: str) -> T:
         """Run expensive work in a thread."""
 
+    async def next_turn(self) -> None:
+        """Wait before a slice of work, so that many streams delay the event loop no longer than one."""
+
 
 class Position(Struct, frozen=True):
     """How current the copy of a master is."""
@@ -275,8 +278,16 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
         raise InvalidArgument(f"{name}{value}: {text[:1].lower()}{text[1:]}") from None
 
 
+def has_too_many_values(data: bytes) -> bool:
+    """Count the commas and brackets of JSON that are outside of strings."""
+    if sum(map(data.count, b",[{")) <= BODY_VALUES_MAX:
+        return False
+    parts = data.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"', 2 * BODY_VALUES_MAX)
+    return sum(map(b"".join(parts[::2]).count, b",[{")) > BODY_VALUES_MAX
+
+
 def _json_object(data: bytes) -> dict[str, Any]:
-    if sum(map(data.count, b",[{")) > BODY_VALUES_MAX:
+    if has_too_many_values(data):
         raise TooLarge(f"body: must have at most {BODY_VALUES_MAX} values; use `tiflow job submit` for larger jobs")
     try:
         return json.decode(data, type=dict[str, Any]) if data else {}

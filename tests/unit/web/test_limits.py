@@ -1,0 +1,93 @@
+"""Large, deep, slow and secret input of the REST API."""
+
+import asyncio
+import json
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from tiflow.errors import InvalidArgument
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.views import JobInfo
+from tiflow.web import bulk, results
+from tiflow.web.downloads import read_executor
+from tiflow.web.engine import MASK, EngineJob, job_view, spec_of
+from tiflow.web.guard import Guard
+from tiflow.web.jobs import DryRun
+from tiflow.web.route import Call, has_too_many_values
+
+
+def shown(config: str) -> Any:
+    spec = spec_of(EngineJob(type="fake", config=config.encode()))
+    return json.loads(job_view(JobInfo("j", 1, "Created", spec=spec)).config)
+
+
+def call_of(query: Any, body: Any = None, **methods: Any) -> Call:
+    return Call(SimpleNamespace(**methods), "", "", {"id": "j"}, query, body, {})
+
+
+@pytest.mark.parametrize(("table", "key", "lines"), [(0, 2_000, 1), (500, 1, 2_000)])
+def test_toml_that_needs_quadratic_memory_is_not_parsed(table: int, key: int, lines: int):
+    with pytest.raises(InvalidArgument, match="dots"):
+        shown(f"[{'t.' * table}t]\n" + "".join(f"{'k.' * key}k{at} = 1\n" for at in range(lines)))
+
+
+def test_commas_count_only_outside_of_strings():
+    assert not has_too_many_values(json.dumps(['a",b,[c],{d}\\'] * 40_000).encode())
+    for first in ('"', "\\", '\\"'):
+        assert has_too_many_values(json.dumps([first, *[0] * 60_000]).encode())
+
+
+@pytest.mark.parametrize(
+    ("text", "secret"),
+    [
+        ("mysql://root:{}@db:3306/x", "a/b@c:d"),
+        ("root:{}@tcp(db:3306)/x", "a/b"),
+        ("s3://bucket/x?secret-access-key={}&region=eu", "a/b+c"),
+        ("host=db Password={} port=1", "'a b'"),
+        ("http://db:80/x me@example.org image:1@sha256:0", ""),
+    ],
+)
+def test_secrets_within_strings_are_masked(text: str, secret: str):
+    assert shown(f'to.url = "{text.format(secret)}"') == {"to": {"url": text.format(MASK)}}
+
+
+def test_a_deep_config_can_be_read():
+    assert MASK in str(shown('{"a":' * 600 + "1" + "}" * 600))
+
+
+async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.MonkeyPatch):
+    async def ask(request: Any, by: str) -> None:
+        if request.id == "slow":
+            await asyncio.Future()
+
+    monkeypatch.setattr(bulk, "AT_ONCE", 1)
+    monkeypatch.setattr(asyncio, "timeout_at", lambda _: asyncio.timeout(0.05))
+    body = bulk.Bulk(action="cancel", ids=("done", "slow", "left"))
+
+    errors = (await bulk.change_jobs(call_of(DryRun(), body, ask=ask))).errors
+
+    assert {id: one.code for id, one in errors.items()} == {"slow": "DEADLINE_EXCEEDED", "left": "UNAVAILABLE"}
+
+
+async def test_each_part_of_results_and_logs_waits_for_its_turn():
+    async def stream(request: Any, by: str) -> Any:
+        row = SimpleNamespace(row=0, group="g", start=0, stop=999, attempt=1, outcome="failed", error="", results=b"")
+        if hasattr(request, "from_row"):
+            yield SimpleNamespace(job=JobInfo("j", 1, "Failed"), rows=[row][request.from_row :])
+        else:
+            yield b""
+
+    call = call_of(results.ResultQuery(), stream=stream, next_turn=(turn := AsyncMock()))
+    for parts in ((await results.get_results(call)).parts, read_executor(call, "e", "Logs", pb.LogsRequest())):
+        turn.reset_mock()
+        assert 0 < len([part async for part in parts]) <= turn.await_count
+
+
+@pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/jobs", False)])
+async def test_other_sites_cannot_read_the_ids_of_jobs_from_metrics(path: str, is_open: bool):
+    scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"evil.example")]}
+    await Guard(app := AsyncMock(), (), None)(scope, AsyncMock(), AsyncMock())
+    assert app.called == is_open
