@@ -7,7 +7,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from click.testing import CliRunner
 
-from tests.cluster.harness import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.cluster.harness import REPOSITORY, Cluster, eventually
 from tests.deploy.tools import ENGINE, run, tool
 from tests.metrics import samples
 from tests.ports import free_port
@@ -92,7 +92,8 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     assert metrics(http[last])["raft_has_leader"] == 0
     assert 'jobs{state="Created"}' not in metrics(http[last])
     eventually(lambda: get(executor, "/readyz")[0] == 503 and metrics(executor)["executor_connected"] == 0)
-    monkeypatch.setattr("tiflow.cli.cluster.connect", lambda _: cluster.client(timeout_s=1 + SLOWDOWN / 2))
+    # the command must not wait for the normal timeout
+    monkeypatch.setattr("tiflow.cli.cluster.connect", lambda _, timeout_s=3_600: cluster.client(timeout_s=timeout_s))
     shown = CliRunner().invoke(status)
     assert "no quorum" in shown.stderr
     assert re.search(r"jobs: +unknown", shown.stdout)

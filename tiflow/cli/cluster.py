@@ -1,6 +1,7 @@
 """`tiflow cluster`: the state of the cluster, and its backup."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -8,10 +9,13 @@ import click
 
 from tiflow.cli.backup import restore, save, verify
 from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
+from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.spec.health import diagnose
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ClusterInfo, HoldInfo
+
+ELECTION_S = 2.0  #: how long `status` waits if no master is the leader
 
 
 @click.group()
@@ -34,8 +38,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     \b
     Example: tiflow cluster status --master-addrs ip0:10240
     """
-    with connect(master_addrs) as client:
-        info = client.cluster_status()
+    info = _ask_status(master_addrs)
     trouble = diagnose(info.masters) or ("the leader does not answer; retry" if info.jobs is None else "")
     if as_json:
         print_json({"healthy": not trouble, "trouble": trouble, "cluster": info})
@@ -44,6 +47,19 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     if trouble:
         echo(trouble, err=True)
     return 1 if trouble else 0
+
+
+def _ask_status(master_addrs: str | None) -> "ClusterInfo":
+    from tiflow.spec.views import ClusterInfo
+
+    with connect(master_addrs) as client:
+        masters = client.raft_status()
+        if any(master.role == "leader" for master in masters):
+            return client.cluster_status()
+    # an election may be about to end, or only the master that has answered is cut off from the leader
+    with suppress(Unavailable), connect(master_addrs, ELECTION_S) as client:
+        return client.cluster_status()
+    return ClusterInfo(masters=masters)
 
 
 class _BackupCommand(click.Command):
@@ -111,7 +127,6 @@ def hold(duration: str, new_masters: tuple[str, ...], master_addrs: str | None, 
     \b
     Example: tiflow cluster hold 10m --new-masters ip0:10240,ip1:10240,ip2:10240
     """
-    from tiflow.errors import InvalidArgument
     from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
     from tiflow.values import parse_duration_ms
 

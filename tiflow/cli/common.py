@@ -35,14 +35,16 @@ def master_addrs_option(function: Function) -> Function:
     )(function)
 
 
-def connect(master_addrs: str | None) -> "Client":
+def connect(master_addrs: str | None, timeout_s: float | None = None) -> "Client":
     """Return a client for the masters named on the command line or in the environment."""
     with importing():
         from tiflow.client.client import Client
+        from tiflow.rpc.channel import TIMEOUT_S
 
     given = click.get_current_context().find_root().obj
     return Client(
         master_addrs or given["master_addrs"] or DEFAULT_MASTER_ADDRS,
+        timeout_s=timeout_s or TIMEOUT_S,
         refused_s=REFUSED_S,
         ca_path=given["ca_path"] or "",
         cert_path=given["cert_path"] or "",

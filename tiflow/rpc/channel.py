@@ -215,7 +215,7 @@ class _Search:
         self._backoff_s = BACKOFF_S_MIN
         self._untried = set(master.addresses)
         self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
-        self._answered = False  #: whether any master answered, for example that there is no leader
+        self._answer: TiflowError | None = None  #: the last one from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
 
     def next_address(self) -> str:
@@ -239,9 +239,10 @@ class _Search:
         if not isinstance(error, Unavailable | OutcomeUnknown):
             raise (error if is_ours(failure) else type(error)(f"{address}: {error}")) from None
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
-        self._answered |= is_ours(failure)
         self._untried.discard(address)
-        if not is_ours(failure):
+        if is_ours(failure):
+            self._answer = error
+        else:
             self._check_certificate(address, failure.details() or "")
         if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
             raise self._verdict(error) from None
@@ -257,13 +258,13 @@ class _Search:
             self._distrusted[address] = why
 
     def _refused_long_enough(self) -> bool:
-        if self._answered or self.may_have_succeeded or self._untried:
+        if self._answer or self.may_have_succeeded or self._untried:
             return False
         return time.monotonic() - self._began >= self._master.refused_s
 
     def _all_are_distrusted(self) -> bool:
         """Whether no master has an acceptable certificate, so that another attempt is useless."""
-        return not self._answered and self._distrusted.keys() >= set(self._master.addresses)
+        return not self._answer and self._distrusted.keys() >= set(self._master.addresses)
 
     def _left_s(self) -> float:
         return self._began + self._timeout_s - time.monotonic()
@@ -279,12 +280,12 @@ class _Search:
                 f"no answer from {listed} in {self._timeout_s:g} s ({error}); the request may or may not have taken "
                 "effect, and repeating it is safe"
             )
-        if isinstance(error, NoSpace):
-            return error
-        if self._answered:
+        if isinstance(self._answer, NoSpace):
+            return self._answer
+        if self._answer:
             return Unavailable(
-                f"the masters at {listed} cannot process the request: {error}; a majority of them must be up (see "
-                "`tiflow raft status`)"
+                f"the masters at {listed} cannot process the request: {self._answer}; a majority of them must be up "
+                "(see `tiflow raft status`)"
             )
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")

@@ -331,6 +331,13 @@ def test_an_error_without_a_leader_says_so(master: Any):
         client.list()
 
 
+def test_the_answer_of_a_master_is_not_hidden_by_later_connection_errors(master: Any):
+    master.errors = [NotLeader(None), *[lose_connection] * 100]
+
+    with Client(master.address, timeout_s=1) as client, pytest.raises(Unavailable, match="no leader is known yet"):
+        client.list()
+
+
 def test_a_write_without_an_answer_has_an_unknown_outcome(master: Any):
     master.errors = [lose_connection] * 100
 
