@@ -160,6 +160,8 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
+        ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
+        ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of Created"),
         ("GET", "jobs?stat=Failed", None, 400, "did you mean state?"),
         ("GET", "jobs/j/cancel", None, 405, "use POST"),
         ("GET", "nothing", None, 404, "/openapi.json"),
@@ -222,6 +224,7 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
     assert answered == {"masters", "raft", "raft/snapshot", "whoami"}
     assert "no quorum" in http("GET", "raft")["trouble"]
+    eventually(lambda: "consistency=stale" in http.send("GET", "jobs")[1]["message"])
     assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]
     assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
     for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):

@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from msgspec import Struct, json
 from starlette.responses import Response
 
-from tiflow.errors import InvalidArgument, TiflowError
+from tiflow.errors import InvalidArgument, NotLeader, TiflowError
 
 request_id: ContextVar[str] = ContextVar("request_id", default="")
 MESSAGE_CHARS_MAX = 2_000
@@ -53,6 +53,8 @@ class WrongMethod(Unimplemented):
 
 def error_response(error: TiflowError) -> Response:
     message = str(error)[:MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+    if isinstance(error, NotLeader) and not error.leader:
+        message += "; GET /api/v1/raft shows the cause, and most reads work with consistency=stale"
     named = _FIELD.fullmatch(message) if isinstance(error, InvalidArgument) else None
     body = Error(error.code, message, (Detail(named[1], named[2]),) if named else (), request_id.get())
     headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}

@@ -67,7 +67,10 @@ class MemberRoutes:
         state = self._state()
         job = state.jobs.get(request.path_params["id"])
         if job is None or not job.spec.framework:
-            raise NotFound(f"job {request.path_params['id'][:128]} not found, or it has no job master")
+            raise NotFound(
+                f"path {request.path_params['path'][:128]!r} of job {request.path_params['id'][:128]} not found: it "
+                "is not a route in /openapi.json, and there is no job master that could serve it"
+            )
         name, group, index, path = _target(state, job, request.path_params["path"])
         message = pb.AskMemberRequest(
             job_uid=job.uid,

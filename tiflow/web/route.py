@@ -6,8 +6,9 @@ import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
+from enum import EnumType
 from functools import cache
-from typing import Annotated, Any, Literal, Protocol, TypeVar, get_origin
+from typing import Annotated, Any, Literal, Protocol, TypeVar, get_args, get_origin
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -274,6 +275,9 @@ def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:
     except msgspec.ValidationError as error:
         text, _, at = str(error).partition(" - at `$")
         name = at.strip(".`") or "body"
+        if text.startswith("Invalid enum value ") and (choices := _choices(kind, name)):
+            wrong = text.removeprefix("Invalid enum value ")[:100]
+            raise InvalidArgument(f"{name} = {wrong}: must be one of {', '.join(choices)}") from None
         value = f" = {given[name]!r:.100}" if name in given else ""
         raise InvalidArgument(f"{name}{value}: {text[:1].lower()}{text[1:]}") from None
 
@@ -284,6 +288,18 @@ def has_too_many_values(data: bytes) -> bool:
         return False
     parts = data.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"', 2 * BODY_VALUES_MAX)
     return sum(map(b"".join(parts[::2]).count, b",[{")) > BODY_VALUES_MAX
+def _choices(kind: Any, path: str) -> list[str]:
+    """Return the values that are allowed at a path such as `filter.state[0]`."""
+    if get_origin(kind) is Literal:
+        return [str(one) for one in get_args(kind)]
+    if isinstance(kind, EnumType):
+        return list(map(str, kind))
+    if hasattr(kind, "__struct_fields__"):
+        name, _, path = path.partition(".")
+        inner = tuple(field.type for field in fields(kind) if field.encode_name == name.partition("[")[0])
+    else:
+        inner = get_args(kind)
+    return [choice for one in inner for choice in _choices(one, path)]
 
 
 def _json_object(data: bytes) -> dict[str, Any]:

@@ -130,7 +130,7 @@ async def test_a_path_selects_its_member(cluster: Cluster, path: str, address: s
     ("id", "path", "status", "text"),
     [
         ("nothing", "x", 404, "job nothing not found"),
-        ("plain", "x", 404, "job plain not found, or it has no job master"),
+        ("plain", "x", 404, "path 'x' of job plain not found: it is not a route"),
         ("j", "workers/unknown/x", 404, "worker unknown of job j not found"),
         ("j", "tasks/1", 404, "the job master serves /api/v1/jobs/j/master/tasks/1"),
         ("j", "workers/master/x", 404, "worker master of job j not found"),
