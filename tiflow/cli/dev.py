@@ -58,6 +58,11 @@ DESCRIPTION = "dev.json"  #: exists while the cluster is running
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
 @click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser.")
+@click.option(
+    "--master-config",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Settings of all masters, for example [traces]; see conf/master.toml.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print addresses and pids as JSON when the cluster is ready.")
 def dev(
     data_dir: str | None,
@@ -67,6 +72,7 @@ def dev(
     port_base: int | None,
     job_types: str,
     opens: bool,
+    master_config: str | None,
     as_json: bool,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C or SIGTERM, for development and tests.
@@ -91,7 +97,7 @@ def dev(
         directory = _directory(data_dir, stack)
         _lock(directory, stack)
         stop = _StopSignals()
-        cluster = Cluster(directory, _plan(directory, masters, executors, port_base), slots, job_types)
+        cluster = Cluster(directory, _plan(directory, masters, executors, port_base), slots, job_types, master_config)
         stack.callback(cluster.stop)
         stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
         cluster.start()
@@ -135,6 +141,7 @@ class Cluster:
     children: Sequence[Child]
     slots: int
     job_types: str = ""  #: as for `tiflow executor`
+    master_config: str | None = None
     _logs: list[IO[bytes]] = field(default_factory=list)
 
     @property
@@ -240,7 +247,8 @@ class Cluster:
         peers = [] if single else ["--peers", self.master_addrs]
         database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
         metadata = ["--metadata-url", f"sqlite:///{database}"] if database.exists() else []
-        return ["master", *own, "--http-addr", child.http, "--finalize-after", "0s", *peers, *metadata]
+        config = ["--config", self.master_config] if self.master_config else []
+        return ["master", *config, *own, "--http-addr", child.http, "--finalize-after", "0s", *peers, *metadata]
 
     def _log_path(self, child: Child) -> Path:
         return self.directory / f"{child.name}.log"

@@ -99,6 +99,8 @@ def test_each_process_gets_the_addresses_of_the_masters(tmp_path: Path):
     assert f"--join {addresses} --slots 4" in executor
     single = Cluster(tmp_path, _plan(tmp_path / "", 3, 1, 20_000)[:1], 1)
     assert "--peers" not in single._arguments(single.children[0])
+    single.master_config = "m.toml"
+    assert single._arguments(single.children[0])[:3] == ["master", "--config", "m.toml"]
 
 
 def test_a_directory_has_one_cluster_at_a_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
