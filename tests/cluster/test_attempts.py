@@ -1,5 +1,6 @@
 """Attempts and failures, from real executors through a master."""
 
+import re
 import signal
 from collections import Counter
 from collections.abc import Iterator
@@ -41,6 +42,9 @@ def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster
         assert (attempt.outcome, attempt.reason[:10], attempt.exit_code) == ("failed", "ValueError", None)
         assert all(task.executor and task.duration_ms is not None for task in client.tasks(job.id))
         assert [one.count for one in client.errors(job.id).errors] == [1_200], "the last 200 errors are cut"
+    shown = cluster.cli("job", "tasks", job.id, "--state", "failed", "--start", "2", "--limit", "600", check=True)
+    assert [int(line.split()[1]) for line in shown.stdout.splitlines()[1:]] == list(range(3, 1_202, 2))
+    assert shown.stderr == "for more tasks: --start 1202\n"
     for limit in (2, 50, 5_000):
         bars = http("GET", f"jobs/{job.id}/timeline?limit={limit}")["bars"]
         assert len(bars) <= limit
@@ -81,6 +85,8 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     run = cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "j", check=False)
     line = f"3 \N{MULTIPLICATION SIGN} exit code 3: cannot open file …, all on {name}\n"
     assert line in run.stderr
+    logs = cluster.cli("job", "logs", "j", check=True).stderr
+    assert re.match(r"output of failed task main/[123], one of 5 tasks.*/data/[abc]\n", logs, re.DOTALL)
 
     cluster.kill(name, signal.SIGTERM)
     eventually(lambda: http("GET", "jobs/j/timeline")["missing"] == {name: f"executor {name} is gone"})
@@ -92,6 +98,7 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     assert found["task"]["missing"] == found["missing"][name]
     assert sum(bar["tasks"] for bar in http("GET", "jobs/j/timeline")["bars"]) == 10
     assert line in cluster.cli("job", "errors", "j").stdout
+    assert f"unknown: executor {name} is gone" in cluster.cli("job", "tasks", "j").stderr
 
     cluster.restart(name)
     eventually(lambda: not http("GET", "jobs/j/timeline")["missing"])

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -23,6 +23,7 @@ from tiflow.terminal import size
 from tiflow.values import parse_duration_ms
 
 if TYPE_CHECKING:
+    from tiflow.client.client import Client
     from tiflow.client.results import Result
 
 
@@ -54,7 +55,7 @@ def results(job_id: str, output: str, unordered: bool, master_addrs: str | None,
 @click.command()
 @click.argument("job_id", metavar="ID")
 @click.option(
-    "--task", type=TaskType(), default="0", help="Task, or member of a long-running job. Default: the first one."
+    "--task", type=TaskType(), help="Task, or member of a long-running job. Default: a failed one, or the first."
 )
 @click.option("--group", default="", help="Group of the task. Default: the first one.")
 @click.option(
@@ -67,7 +68,7 @@ def results(job_id: str, output: str, unordered: bool, master_addrs: str | None,
 @client_options
 def logs(
     job_id: str,
-    task: Task,
+    task: Task | None,
     group: str,
     attempt: int,
     follow: bool,
@@ -91,8 +92,8 @@ def logs(
     """
     since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
     stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
-    chosen = task.of(group)
     with connect(master_addrs) as client:
+        chosen = task.of(group) if task else _default_task(client, job_id, group)
         chunks = client.logs(
             job_id, chosen.index, group=chosen.group, attempt=attempt, follow=follow, stream=stream, since_s=since_s
         )
@@ -103,6 +104,21 @@ def logs(
                 print_json({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
                 continue
             (print_err if chunk.stream == "stderr" else print_out)(chunk.data)
+
+
+def _default_task(client: "Client", job_id: str, group: str) -> Task:
+    """Return a task with the most frequent error, or else the first task. Name it if there are others."""
+    groups = [one for one in client.get(job_id).groups if group in ("", one.name)]
+    total = sum(one.total for one in groups)
+    if total <= 1:
+        return Task(group, 0)
+    failed = []
+    with suppress(FailedPrecondition):  # masters of the previous release
+        failed = [Task(one.group, one.index) for one in client.errors(job_id).errors if group in ("", one.group)]
+    task = failed[0] if failed else Task(groups[0].name, 0)
+    name = f"{'failed task' if failed else 'task'} {task.group}/{task.index}"
+    echo(f"output of {name}, one of {total} tasks; choose another with --task", err=True)
+    return task
 
 
 @click.command()

@@ -1,5 +1,7 @@
 """Commands that show the state and the history of jobs."""
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
@@ -20,9 +22,12 @@ from tiflow.cli.tasks import Task, TaskType
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
+    from tiflow.client.client import Client
+    from tiflow.spec.views import JobInfo, TaskInfo
 
 SHOWN_MEMBERS = 100
+TASKS_PER_PAGE = 1_000
+TASK_STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
 
 
 @click.command(name="list")
@@ -84,19 +89,27 @@ def get(job_id: str, master_addrs: str | None, as_json: bool) -> None:
 @click.command()
 @click.argument("job_id", metavar="ID")
 @click.option("--group", default="", help="Only tasks of this group.")
+@click.option("--state", type=click.Choice(TASK_STATES, case_sensitive=False), help="Only tasks in this state.")
 @click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
 @click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of tasks. Default: 100.")
 @client_options
-def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | None, as_json: bool) -> None:
+def tasks(
+    job_id: str, group: str, state: str | None, start: int, limit: int, master_addrs: str | None, as_json: bool
+) -> None:
     """List the tasks of a job.
 
     Short Python tasks are measured in batches and show an equal share.
 
     \b
-    Example: tiflow job tasks nightly --start 500 --limit 20
+    Examples:
+      tiflow job tasks nightly --state failed
+      tiflow job tasks nightly --start 500 --limit 20
     """
     with connect(master_addrs) as client:
-        rows = client.tasks(job_id, group=group, start=start, limit=limit)
+        rows = client.tasks(job_id, group=group, start=start, limit=1 if state else limit)  # checks the options
+        info = client.get(job_id)
+        if state:
+            rows = tuple(islice(_tasks_in_state(client, info, group, state, start), limit))
     if as_json:
         print_json(rows)
         return
@@ -118,6 +131,22 @@ def tasks(job_id: str, group: str, start: int, limit: int, master_addrs: str | N
             for one in rows
         ],
     )
+    for reason in sorted({one.missing for one in rows} - {""}):
+        echo(f"some measurements are unknown: {reason}", err=True)
+    totals = [one.total for one in info.groups if group in ("", one.name)]
+    if len(rows) == limit < sum(totals):
+        if len(totals) > 1:
+            echo("for more tasks: --group NAME --start INDEX", err=True)
+        elif rows[-1].index + 1 < totals[0]:
+            echo(f"for more tasks: --start {rows[-1].index + 1}", err=True)
+
+
+def _tasks_in_state(client: "Client", info: "JobInfo", group: str, state: str, start: int) -> Iterator["TaskInfo"]:
+    for one in info.groups:
+        if group in ("", one.name) and getattr(one, "running" if state == "placed" else state):
+            for first in range(start, one.total, TASKS_PER_PAGE):
+                page = client.tasks(info.id, group=one.name, start=first, limit=TASKS_PER_PAGE)
+                yield from (task for task in page if task.state == state)
 
 
 @click.command()
