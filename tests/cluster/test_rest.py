@@ -80,6 +80,7 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "Failed", "JOB_FAILED")
     assert ended["spec"]["groups"][0]["work"]["env"] == {"A": "******"}
     assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
+    assert http.all(f"{path}/tasks?group=a&start=1", "tasks", "item") == list("yz")
     assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
     http("POST", f"{path}/retry", {"group": "a"})
     http("GET", f"{path}?wait=30s")
@@ -100,6 +101,22 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
             assert "".join(id[1] for id in ids if id[0] == "p") == numbers
     first = http("GET", "jobs?state=Paused&page_size=1")
     assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
+
+
+def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
+    items = [-1 if index in (4_095, 4_096, 9_000) else 1 for index in range(9_001)]
+    http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "attempts": 1})
+    http("POST", "jobs/rare/clone", {"new_id": "again"})
+    assert [http("GET", f"jobs/{id}?wait=30s")["state"] for id in ("rare", "again")] == ["Failed"] * 2
+
+    page = http("GET", "jobs/again/tasks?state=failed&state=waiting")
+
+    assert ([task["index"] for task in page["tasks"]], page["next_page_token"]) == ([4_095, 4_096, 9_000], "")
+    assert http("GET", "search?q=again/9000")["hits"][0] == {
+        "kind": "task",
+        "name": "again/main/9000",
+        "state": "failed",
+    }
 
 
 def test_a_repeated_trigger_starts_one_run_which_a_changed_schedule_keeps(http: Http):
@@ -213,6 +230,7 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
         http("POST", "jobs", WAITS | {"id": id})
     http("POST", "jobs/archived/cancel")
     eventually(lambda: http("GET", "cluster")["archived"])
+    eventually(lambda: "no executor" in str(http("GET", "jobs?consistency=available")["jobs"][1]["waiting"]))
     healthy = statuses()
     assert set(healthy.values()) == {200, 400, 404, 501}
     cluster.kill(follower)
@@ -229,3 +247,4 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
     for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):
         http("GET", f"{path}?consistency=stale")
+        http("GET", f"{path}?consistency=available")

@@ -158,7 +158,9 @@ class Client:
         """Return the failed tasks of a job, grouped by their errors. Raises NotFound."""
     async def attempts(self, id: str, index: int = 0, *, group: str = "main") -> TaskAttempts:
         """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
-    async def tasks(self, id: str, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+    async def tasks(
+        self, id: str, *, group: str = "", state: str = "", start: int = 0, limit: int = 100
+    ) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states."""
     def logs(
         self,
@@ -234,7 +236,9 @@ class JobHandle:
         """Change the long-running job. See `Client.update`."""
     async def delete(self) -> None:
         """Delete the ended job. See `Client.delete`."""
-    async def tasks(self, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+    async def tasks(
+        self, *, group: str = "", state: str = "", start: int = 0, limit: int = 100
+    ) -> tuple[TaskInfo, ...]:
         """List the tasks of the job with their states. See `Client.tasks`."""
     def logs(self, index: int = 0, **options: Any) -> AsyncGenerator[LogChunk]:
         """Yield the output of a task. See `Client.logs`."""

@@ -88,9 +88,9 @@ class JobHandle:
         """Delete the ended job. See `Client.delete`."""
         self.client.delete(self.id)
 
-    def tasks(self, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+    def tasks(self, *, group: str = "", state: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
         """List the tasks of the job with their states. See `Client.tasks`."""
-        return self.client.tasks(self.id, group=group, start=start, limit=limit)
+        return self.client.tasks(self.id, group=group, state=state, start=start, limit=limit)
 
     def logs(self, index: int = 0, **options: Any) -> Iterator[LogChunk]:
         """Yield the output of a task. See `Client.logs`."""

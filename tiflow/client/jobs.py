@@ -300,19 +300,22 @@ class JobMethods(ClusterMethods):
         """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
         return self._masters.call(api.GetAttempts(id, group, index))
 
-    def tasks(self, id: str, *, group: str = "", start: int = 0, limit: int = 100) -> tuple[TaskInfo, ...]:
+    def tasks(
+        self, id: str, *, group: str = "", state: str = "", start: int = 0, limit: int = 100
+    ) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states.
 
         Args:
             id: The job id.
             group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
+            state: Only list tasks in this state, for example "failed". Needs `group` if the job has several.
             start: Index of the first task, with `group`.
             limit: Maximum number of tasks.
 
         Raises:
             NotFound: The job or the group does not exist.
         """
-        return self._masters.call(api.ListTasks(id=id, group=group, start=start, limit=limit, waiter=own_task()))
+        return self._masters.call(api.ListTasks(id, group, start, limit, own_task(), (state,) if state else ()))
 
     def logs(
         self,

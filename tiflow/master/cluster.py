@@ -97,6 +97,7 @@ class ClusterService:
         self._clocks = clocks
         self._storage = storage
         self._activity = activity
+        self._names = {member.address: member.name for member in members}  #: as each has last reported its own
         self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self._ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
@@ -259,8 +260,9 @@ class ClusterService:
         except Internal as error:
             reason = str(error)
         else:
+            self._names[member.address] = found.name
             return found
-        return MasterInfo(member.name, member.address, role="unreachable", error=reason)
+        return MasterInfo(self._names[member.address], member.address, role="unreachable", error=reason)
 
     async def raft_transfer(self, request: api.RaftTransfer, caller: Caller) -> MasterInfo:
         leader = await self._raft.transfer(self._member_name(request.to))

@@ -39,9 +39,12 @@ def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     groups = state.groups_of(job)
     reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
     group = request.group or (groups[0].name if len(groups) == 1 else "")
-    if request.start and not group:
+    if unknown := set(request.states) - set(TaskState):
+        raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {', '.join(TaskState)}")
+    if (request.start or request.states) and not group:
         names = ", ".join(one.name for one in groups[:20])
-        raise InvalidArgument(f"start = {request.start}: needs a group; job {job.id} has {names}")
+        given = f"start = {request.start}" if request.start else f"state = {request.states[0]}"
+        raise InvalidArgument(f"{given}: needs a group; job {job.id} has {names}")
     limit = min(request.limit or 100, LIST_MAX)
     if request.states:
         check_task(state, job, group, request.start)

@@ -34,7 +34,7 @@ class JobFilter(Parameters, frozen=True):
     type: tuple[str, ...] = ()
     project: tuple[str, ...] = ()
     label: Annotated[tuple[str, ...], Meta(description="`key=value`; all must match")] = ()
-    schedule: Annotated[str, Meta(description="only the runs of this schedule")] = ""
+    schedule: Annotated[str, Meta(description="only jobs with the id of a run of this schedule")] = ""
     q: Annotated[str, Meta(description="a part of the id")] = ""
     submitted_after_ms: api.Count = 0
     submitted_before_ms: api.Count = 0
@@ -123,6 +123,7 @@ async def list_jobs(call: Call) -> Jobs:
     last = page.jobs[size - 1].uid if len(page.jobs) > size else page.next
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if only_states else None
     jobs = [job_view(job) for job in page.jobs[:size]]
+    jobs = [replace(job, waiting=None) for job in jobs] if call.without_leader else jobs
     return Jobs(jobs, call.page_token(last) if last else "", total, page.counts, page.warning)
 
 

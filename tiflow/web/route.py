@@ -288,6 +288,8 @@ def has_too_many_values(data: bytes) -> bool:
         return False
     parts = data.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"', 2 * BODY_VALUES_MAX)
     return sum(map(b"".join(parts[::2]).count, b",[{")) > BODY_VALUES_MAX
+
+
 def _choices(kind: Any, path: str) -> list[str]:
     """Return the values that are allowed at a path such as `filter.state[0]`."""
     if get_origin(kind) is Literal:

@@ -1,7 +1,6 @@
 """Commands that show the state and the history of jobs."""
 
-from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 import click
@@ -22,11 +21,9 @@ from tiflow.cli.tasks import Task, TaskType
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
-    from tiflow.spec.views import JobInfo, TaskInfo
+    from tiflow.spec.views import JobInfo
 
 SHOWN_MEMBERS = 100
-TASKS_PER_PAGE = 1_000
 TASK_STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
 
 
@@ -109,7 +106,9 @@ def tasks(
         rows = client.tasks(job_id, group=group, start=start, limit=1 if state else limit)  # checks the options
         info = client.get(job_id)
         if state:
-            rows = tuple(islice(_tasks_in_state(client, info, group, state, start), limit))
+            names = [one.name for one in info.groups if one.total and group in ("", one.name)]
+            pages = (client.tasks(job_id, group=name, state=state, start=start, limit=limit) for name in names)
+            rows = tuple(islice(chain.from_iterable(pages), limit))
     if as_json:
         print_json(rows)
         return
@@ -139,14 +138,6 @@ def tasks(
             echo("for more tasks: --group NAME --start INDEX", err=True)
         elif rows[-1].index + 1 < totals[0]:
             echo(f"for more tasks: --start {rows[-1].index + 1}", err=True)
-
-
-def _tasks_in_state(client: "Client", info: "JobInfo", group: str, state: str, start: int) -> Iterator["TaskInfo"]:
-    for one in info.groups:
-        if group in ("", one.name) and getattr(one, "running" if state == "placed" else state):
-            for first in range(start, one.total, TASKS_PER_PAGE):
-                page = client.tasks(info.id, group=one.name, start=first, limit=TASKS_PER_PAGE)
-                yield from (task for task in page if task.state == state)
 
 
 @click.command()

@@ -42,7 +42,7 @@ const troubles = computed(() => {
   else if (!leader) found.push(["degraded", "This master has no contact with the leader", old]);
   const peers = data.raft.masters.flatMap((one) => one.peers);
   for (const one of title ? [] : data.raft.masters) {
-    const silentMs = peers.find((peer) => peer.name === one.name)?.last_contact_ms;
+    const silentMs = peers.find((peer) => [one.name, one.address].includes(peer.name))?.last_contact_ms;
     if (one.error) found.push(["degraded", `Master ${one.name} does not answer`, `${silentMs ? `Its last contact was ${duration(silentMs, true)} ago. ` : ""}Work continues. Start it again before another one fails.`]);
     else if (one.disk !== "ok") found.push(["degraded", `The disk of ${one.name} is nearly full`, `${bytes(one.disk_free_bytes)} are free. Free up to ${bytes(one.disk_reserve_bytes)} or more.`]);
   }
@@ -64,7 +64,7 @@ addEventListener("hashchange", () => (dialog.value = null));
 
 const Banners = () =>
   troubles.value.map(([state, title, text]) => html`<div class="banner ${toneOf(state)}">
-    <${Icon} name=${toneOf(state)} /><p><strong role="alert">${title}.</strong> ${text}</p>
+    <${Icon} name=${toneOf(state)} /><p><strong role="alert">${title}</strong>${text}</p>
   </div>`);
 
 const open = async (name) => (dialog.value = html`<${(await import("./search.js"))[name]} />`);

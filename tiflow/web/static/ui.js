@@ -39,7 +39,10 @@ export const State = ({ of, children }) =>
   html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} />${children ?? (of === "Created" ? "Waiting" : capital(of))}</span>`;
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
-export const Took = ({ job }) => duration((job.ended_at_ms ?? now.value) - job.submitted_at_ms);
+export const Took = ({ job }) => {
+  const ms = (job.ended_at_ms ?? now.value) - job.submitted_at_ms;
+  return duration(ms, !job.ended_at_ms && ms < 10000); // the clock ticks in seconds
+};
 
 /** `parts` has the amounts by tone. */
 export const Bar = ({ parts, total }) =>
@@ -54,7 +57,10 @@ export function countsOf(job) {
 }
 
 export const isLongRunning = (job) => !["command", "python", "pool"].includes(job.type);
-export const shortReason = (text = "") => text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
+
+/** Return why tasks wait, without their number. A need that no executor meets makes other reasons irrelevant. */
+export const shortReason = (text = "") =>
+  text.match(/needs [^;]+: 0 of \d+ executors have it/)?.[0] ?? text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
 
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };

@@ -39,8 +39,16 @@ function Explanation({ job, group }) {
       ["Left", "w2 number", (filter) => number(filter.leaves)],
     ];
     return one && html`<p><b>${one.group}:</b> ${shortReason(one.summary)}</p>
-      ${!one.held && one.executors > 0 && html`<${Table} label="Conditions" columns=${columns} rows=${one.filters} />`}`;
+      ${!one.held && one.executors > 0 && html`<${Table} label="Conditions" columns=${columns} rows=${one.filters.filter((each) => each.leaves || each.removes)} />`}`;
   });
+}
+
+function Status({ of }) {
+  const pairs = Object.entries(of).filter(([, value]) => value !== "");
+  const text = (value) => (typeof value === "string" ? value : JSON.stringify(value)).slice(0, 200);
+  return html`<p class="pairs">
+    ${pairs.slice(0, 20).map(([key, value]) => html`<span><span class="muted">${key}</span> ${text(value)}</span>`)}
+  </p>`;
 }
 
 function Members({ job }) {
@@ -49,7 +57,7 @@ function Members({ job }) {
     ["State", "w3", (one) => html`<${State} of=${one.state} />`],
     ["Executor", "w3 wide", (one) => executorLink(one.executor)],
     ["Attempt", "w2 number wide", (one) => one.attempt || "–"],
-    ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><code class="muted">${JSON.stringify(one.status, null, 1).slice(1, -1).slice(0, 400)}</code>`],
+    ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],
   ];
   if (!job.members) return html`<${Note}>Unknown: only a leader knows the members.<//>`;
   return paged(job.members, (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`);
@@ -77,5 +85,6 @@ export function Summary({ job, query }) {
       ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} />`}
       <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
     <//>`}
-    ${job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>${waits}`}`;
+    ${job.started_at_ms && !hasMembers && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
+    ${job.started_at_ms && waits}`;
 }

@@ -8,8 +8,8 @@ import { Bar, Empty, Name, Note, Section, State, Table, loaded, shortReason, ton
 import { Zoom, roundStep, showRange, useCanvas, useDrawing } from "./canvas.js";
 import { executorLink } from "./tasks.js";
 
-const LEFT = 96; // pixels for the names
-const TOP = 24; // and for the axis
+const NAME_CHARS = 16;
+const TOP = 24; // pixels for the axis
 const HEIGHT = 360;
 const LANES_MAX = 16;
 const DRAG_MIN = 4;
@@ -90,8 +90,9 @@ function Chart({ job, bars, length, from, to }) {
   const [{ pointed, drag }, setPointer] = useState({});
   const { names, rowHeight, boxes } = useMemo(() => layOut(bars), [bars]);
   const height = TOP + Math.max(1, names.length) * rowHeight;
-  const scale = (width - LEFT - 2) / (to - from);
-  const xOf = (ms) => LEFT + Math.max(0, ms - from) * scale;
+  const left = 16 + 7 * Math.min(NAME_CHARS, Math.max(0, ...names.map((name) => name.length)));
+  const scale = (width - left - 2) / (to - from);
+  const xOf = (ms) => left + Math.max(0, ms - from) * scale;
 
   useDrawing(canvas, width, height, [boxes, from, to, drag], (context, colorOf) => {
     const fill = (color, ...box) => ((context.fillStyle = colorOf(color)), context.fillRect(...box));
@@ -103,7 +104,7 @@ function Chart({ job, bars, length, from, to }) {
     }
     for (const [row, name] of rowHeight > 2 ? names.entries() : []) {
       fill("line", 0, TOP + row * rowHeight, width, 1);
-      write(name.length > 13 ? `…${name.slice(-12)}` : name, 0, TOP + (row + 0.5) * rowHeight);
+      write(name.length > NAME_CHARS ? `…${name.slice(1 - NAME_CHARS)}` : name, 0, TOP + (row + 0.5) * rowHeight);
     }
     for (const { bar, y, height } of boxes.filter(({ bar }) => bar.stop >= from)) {
       const [x, size] = [xOf(bar.start), Math.max(2, xOf(bar.stop) - xOf(bar.start) - 1)];
@@ -122,7 +123,7 @@ function Chart({ job, bars, length, from, to }) {
   const barAt = ({ offsetX: x, offsetY: y }) => boxes.findLast((box) => y >= box.y && y < box.y + Math.max(1, box.height) && x >= xOf(box.bar.start) - 1 && x <= xOf(box.bar.stop) + 2)?.bar;
   const onPointerUp = (event) => {
     const size = drag ? Math.abs(event.offsetX - drag[0]) : 0;
-    if (size > DRAG_MIN) showRange(from + (Math.min(event.offsetX, drag[0]) - LEFT) / scale, Math.max(10, size / scale), length);
+    if (size > DRAG_MIN) showRange(from + (Math.min(event.offsetX, drag[0]) - left) / scale, Math.max(10, size / scale), length);
     else if (drag && barAt(event)?.group) location.hash = logOf(job, barAt(event));
     setPointer({});
   };

@@ -85,7 +85,7 @@ function List({ query, list }) {
     [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])],
     ...JOB_COLUMNS.slice(0, 3),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
-    ["Waits for", "muted wide", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
+    ["Waits for", "w5 muted wide", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
     ...JOB_COLUMNS.slice(3),
   ];
   return html`<${Note}>${capital(list.warning)}<//>

@@ -62,7 +62,6 @@ export default function Masters() {
   return html`<${Heading} title="Masters" command="tiflow raft status"><${Action} text="Snapshot" onClick=${snapshot} /><//>
     ${loaded(useData("masters", { topics: ["revision"], everyMs: 2000 }), ({ masters }) => {
       const leader = masters.filter((one) => one.is_leader).sort((a, b) => b.term - a.term)[0];
-      const sorted = masters.toSorted((a, b) => +!!a.error - +!!b.error);
-      return html`<ul class="cards">${sorted.map((one) => html`<${Master} key=${one.address} one=${one} leader=${leader} />`)}</ul><${Leaders} masters=${masters} />`;
+      return html`<ul class="cards">${masters.map((one) => html`<${Master} key=${one.address} one=${one} leader=${leader} />`)}</ul><${Leaders} masters=${masters} />`;
     })}`;
 }

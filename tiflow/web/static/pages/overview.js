@@ -34,7 +34,7 @@ function Chart({ from_ms, period_ms, succeeded, failed }) {
 function Work({ throughput, now_ms, tasks_waiting, jobs }) {
   const { succeeded, failed, period_ms, wait_p95_ms } = throughput;
   const ended = sum(succeeded) + sum(failed);
-  const recent = succeeded.at(-2) === null ? null : sum([...succeeded.slice(-2), ...failed.slice(-2)]);
+  const recent = succeeded.at(-2) === null || !overview.state.value.leader ? null : sum([...succeeded.slice(-2), ...failed.slice(-2)]);
   return html`<div class="card">
     <dl class="stats">
       <${Stat} label="Tasks per second" value=${number(recent && (1000 * recent) / (period_ms + (now_ms % period_ms)))}>${plural(jobs.Running ?? 0, "job")} running<//>
@@ -65,9 +65,9 @@ function Capacity({ slots, executors, raft: { masters } }) {
 export const JOB_COLUMNS = [
   ["Job", "", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
   ["State", "w3", (job) => html`<${State} of=${job.state} />`],
-  ["Progress", "w5 progress", (job) => (isLongRunning(job) ? html`<span class="muted">${countsOf(job).running} running</span>` : html`<${Progress} of=${countsOf(job)} />`)],
-  ["Submitted", "w3 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
-  ["Took", "w3 number muted wide", (job) => html`<${Took} job=${job} />`],
+  ["Progress", "w4 progress", (job) => (isLongRunning(job) ? html`<span class="muted">${countsOf(job).running} running</span>` : html`<${Progress} of=${countsOf(job)} />`)],
+  ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
+  ["Took", "w2 number muted wide", (job) => html`<${Took} job=${job} />`],
 ];
 
 export const NoJobs = () =>

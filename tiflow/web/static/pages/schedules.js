@@ -41,7 +41,7 @@ function Ticks({ name, next_at_ms }) {
 function Schedule(one) {
   const [last] = one.runs;
   return html`<li>
-    <div><${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} /><p class="muted"><code>${one.cron}</code> ${one.timezone}</p></div>
+    <div><${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} /><p class="muted"><code>${one.cron}</code> · ${one.timezone}</p></div>
     <${Ticks} key="${one.cron}${one.timezone}" ...${one} />
     <div><p class="muted">Next run</p>${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}</div>
     <div>

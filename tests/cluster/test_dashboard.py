@@ -1,0 +1,268 @@
+"""The stories of the dashboard, in Chromium behind a proxy. All actions use only the keyboard."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from tests.cluster.harness import Cluster, eventually
+from tests.cluster.test_rest import WAITS, Http
+from tests.dashboard.browser import DESKTOP, PROGRAM, Person, chromium
+from tests.dashboard.proxy import proxy
+
+pytestmark = pytest.mark.skipif(not PROGRAM and os.environ.get("CI") != "true", reason="chromium is not installed")
+#: then only events can change a page
+NO_POLLING = """const later = setTimeout;
+window.setTimeout = (call, ms, ...more) => [3000, 5000].includes(ms) ? 0 : later(call, ms, ...more)"""
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium() as one:
+        yield one
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    config = {"http": {"cluster-name": '"<test>', "allowed-hosts": ["plain.test"]}}
+    with Cluster(masters=1, executors=1, slots=2, master_config=config) as one:
+        yield one
+
+
+@pytest.fixture
+def http(cluster: Cluster) -> Http:
+    return Http(cluster.http_addresses["m1"])
+
+
+@pytest.fixture
+def visit(browser: Browser) -> Iterator[Callable[[list[str]], Person]]:
+    with ExitStack() as stack:
+
+        def start(addresses: list[str]) -> Person:
+            url = stack.enter_context(proxy(addresses))
+            context = stack.enter_context(browser.new_context(viewport=DESKTOP, timezone_id="Asia/Kolkata"))
+            return Person(context.new_page(), url)
+
+        yield start
+
+
+@pytest.fixture
+def person(visit, http: Http) -> Iterator[Person]:
+    yield (one := visit([http.address]))
+    assert one.faults == []
+
+
+def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, tmp_path: Path):
+    script = rf"""[ {{index}} != 2 ] || [ -e {tmp_path}/mended ] || {{
+        seq 70000; printf '1%%\r\033[31m<img src=x>\033[0m\ncannot open file\n' >&2; exit 3; }}"""
+    groups = [
+        {"name": "index", "argv": ["sh", "-c", script], "count": 4, "attempts": 2, "backoff": "1ms"},
+        {"name": "pack", "argv": ["true"], "after": ["index"], "env": {"KEY": "hidden"}},
+    ]
+    person.opens("", "Slots in use")
+    expect(person.page).to_have_title('Overview · "<test>')
+    sizes = person.page.evaluate(
+        "() => performance.getEntries().filter((one) => one.name.endsWith('.js')).map((one) => one.encodedBodySize)"
+    )
+    assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
+    http("POST", "jobs", {"id": "nightly", "group": groups})
+    person.sees("Needs you Failed nightly 1 of 5 tasks failed: exit code 3: cannot open file")
+    person.finds_it_accessible()
+
+    person.presses("j", "Enter")
+    person.sees("1 × exit code 3: cannot open file On e1", "UTC+5:30")
+    person.presses("j", "Enter")
+    person.sees("Attempt 1 Failed*Exit code 3*Attempt 2 Failed", "Load older output", "69999 70000")
+    expect(person.main.locator(".stderr .color-1")).to_have_text("<img src=x>")
+    person.main.get_by_label("Find lines").fill("1234")
+    person.sees("4 matching lines in the part")
+    person.finds_it_accessible()
+    person.chooses("Load older output")
+    person.sees("17 matching lines")
+    with person.page.expect_download() as download:
+        person.chooses("Download", "link")
+    assert download.value.path().read_text().count("\n") == 70_002
+
+    for tab, text in {
+        "tasks&state=failed": "reason index/2 Failed e1 2",
+        "timeline": "The longest first*index/2 Failed e1",
+        "events": "Submitted*Ended",
+        "spec": '"KEY": "',
+        "": "index Failed 75 % pack Skipped*3 succeeded*1 failed*Slowest",
+    }.items():
+        person.opens(f"jobs/nightly?tab={tab}", text)
+        expect(person.main).not_to_contain_text("hidden")
+        person.finds_it_accessible()
+    (tmp_path / "mended").touch()
+    person.chooses("Retry…")
+    person.sees("1 failed, 0 canceled and 1 skipped")
+    person.chooses("Retry tasks")
+    person.sees("nightly Finished", "4 succeeded")
+    person.chooses("Clone…")
+    person.chooses("Submit job")
+    person.sees("nightly-copy Finished")
+
+
+def test_one_failure_among_many_tasks_is_reached_in_the_grid_and_by_search(person: Person, http: Http):
+    items = [-1 if index == 13 else 1 for index in range(9_001)]
+    http("POST", "jobs", {"id": "roots", "function": "math:sqrt", "items": items, "attempts": 1})
+    person.opens("jobs/roots", "9,000 succeeded F 1 failed", "a cell shows the worst of 10")
+    person.tabs_to(person.main.get_by_role("application"))
+    person.presses("ArrowRight", "ArrowRight")
+    person.sees("Tasks 10 to 19: task 13 failed on e1, attempt 1")
+    person.presses("Enter", "Enter")
+    person.sees("--task main/13", "ValueError")
+
+    person.presses("/")
+    person.page.get_by_role("combobox", name="Search").fill("roots/9000")
+    person.sees("Task roots/main/9000 Succeeded")
+    person.finds_it_accessible()
+    person.presses("Enter")
+    person.sees("--task main/9000")
+
+
+def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Person, http: Http):
+    for id in ("stuck-a", "stuck-b", "stuck-c"):
+        http("POST", "jobs", WAITS | {"id": id})
+    person.opens("jobs/stuck-a", "Why tasks wait main: needs nowhere: 0 of 1")
+    person.opens("jobs?q=stuck", "stuck-c Waiting 0 % needs nowhere")
+    for verb, state in {"Pause": "Paused", "Resume": "Waiting", "Cancel": "Canceled", "Delete": ""}.items():
+        person.tabs_to(person.main.get_by_role("link", name="stuck-c"))
+        person.presses("x", "j", "j", "x")
+        if verb == "Cancel":
+            person.page.reload()  # the selection is in the URL
+            person.finds_it_accessible()
+        person.chooses(f"{verb}…")
+        person.sees(f"{verb} 2 jobs? stuck-c, stuck-a: 2 tasks, 0 running")
+        person.chooses(f"{verb} jobs")
+        expect(person.page.get_by_role("dialog")).to_have_count(0)
+        person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "Deleted 2 jobs")
+    assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/Created"]
+
+
+def test_executors_schedules_and_projects_are_managed(person: Person, http: Http):
+    person.opens("executors", "e1 Alive 0 of 2")
+    person.finds_it_accessible()
+    person.presses("j", "Enter")
+    for verb, state in {"Drain": "Drained", "Undrain": "Alive"}.items():
+        person.chooses(f"{verb}…")
+        person.chooses(f"{verb} executor")
+        expect(person.page.get_by_role("dialog")).to_have_count(0)
+        person.sees(f"e1 {state}")
+    person.chooses("Log", "link")
+    person.sees("executor_started")
+    person.finds_it_accessible()
+
+    person.presses("5")
+    person.sees("There are no schedules")
+    http("POST", "schedules", {"name": "hourly", "cron": "7 * * * *", "job": {"argv": ["true"]}})
+    expect(person.main.get_by_role("img", name="24 runs in the next 24 hours")).to_be_visible()
+    for verb, text in {"Trigger": "Last run*Finished", "Pause": "Next run Paused"}.items():
+        person.chooses(f"{verb} hourly")
+        person.chooses(f"{verb} schedule")
+        expect(person.page.get_by_role("dialog")).to_have_count(0)
+        person.sees(text)
+    person.finds_it_accessible()
+
+    person.presses("6")
+    person.chooses("Edit default")
+    person.finds_it_accessible()
+    person.presses("Control+a", "7", "Enter")
+    person.sees("default 0 of 7")
+    person.finds_it_accessible()
+
+    person.page.goto(f"{person.url}docs")
+    person.sees("Submit a job")
+    person.presses("j", "Enter")
+    person.sees("page_token")
+    person.finds_it_accessible()
+
+
+def test_tabs_share_one_stream_and_poll_without_one(person: Person, http: Http):
+    def streams() -> str:
+        person.page.title()  # lets Playwright handle its events
+        return http("GET", "/metrics").decode().partition("\ntiflow_events_subscribers ")[2].split()[0]
+
+    context = person.page.context
+    first = Person(context.new_page(), person.url)
+    first.opens("executors", "e1")
+    person.page.add_init_script(NO_POLLING)
+    person.opens("jobs", "Any time")
+    http("POST", "jobs", WAITS | {"id": "shared"})
+    person.sees("shared Waiting")
+    eventually(lambda: streams() == "1.0")
+    first.page.close()
+    http("POST", "jobs/shared/pause")
+    person.sees("shared Paused")
+    person.page.evaluate(
+        """() => Object.defineProperty(document, "hidden", {value: true})
+            .dispatchEvent(new Event("visibilitychange"))"""
+    )
+    eventually(lambda: streams() == "0.0")
+
+    plain = Person(context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
+    plain.page.route("**/v1/events?*", lambda route: route.abort())
+    plain.opens("jobs/shared", "1 waiting Task")
+    expect(plain.page.locator("footer")).to_contain_text("Every 5 s")
+    http("POST", "jobs/shared/cancel")
+    plain.sees("1 canceled Task")
+
+
+def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(visit, new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=3, executors=2, master_config={"keepalive-ttl": "20s"})
+    first = cluster.wait_leader()
+    last, leader = sorted(set(cluster.masters) - {first})
+    http = Http(cluster.http_addresses[last])
+    person = visit([cluster.http_addresses[name] for name in (leader, last)])
+    person.opens("", "Run your first job")
+    person.presses("4")
+    person.chooses(f"Hand over to {leader}")
+    person.chooses("Hand over")
+    person.sees(f"{leader} Leader Address")
+    person.chooses("Snapshot…")
+    person.chooses("Write snapshot")
+    person.sees("The snapshot covers")
+
+    (lines := tmp_path / "lines").write_text("before\n")
+    http("POST", "jobs", {"id": "tail", "argv": ["tail", "-f", str(lines)]})
+    person.opens("jobs/tail?tab=logs", "Attempt 1 Running", "Download before")
+    cluster.kill(executor := http("GET", "jobs/tail/tasks")["tasks"][0]["executor"])
+    person.sees("Attempt 1 Lost*Attempt 2 Running", "Download before")
+    cluster.kill(leader)
+    with lines.open("a") as file:
+        file.write("after\n")
+    expect(person.main.get_by_role("region", name="Output")).to_have_text("before after")
+    person.sees("does not answer*Work continues")
+    expect(person.page.locator("footer")).to_contain_text("Live")
+    person.chooses("Attempt 1", "link")
+    person.sees(f"{executor} was last seen")
+    person.opens("", f"Gone {executor}", "Masters 2 of 3")
+
+    cluster.kill(first)
+    person.sees("No quorum*This page shows the state of")
+    person.page.reload()
+    for view, text in {
+        "": "Tasks per second unknown",
+        "jobs": "tail Running",
+        "jobs/tail": "1 running",
+        "executors": f"it is unknown*{executor} Gone",
+        "schedules": "There are no schedules",
+        "projects": "default 1",
+        "masters": "Unreachable*Unreachable*Leaders",
+    }.items():
+        person.opens(view, "No quorum", text)
+    person.finds_it_accessible()
+    person.opens("jobs/tail")
+    person.chooses("Cancel…")
+    person.chooses("Cancel job")
+    expect(person.page.get_by_role("dialog").get_by_role("alert")).to_contain_text("leader")
+    person.presses("Escape")
+    cluster.kill(last)
+    person.sees("The master does not answer This page shows the state of", "tail Running")
+    for name in cluster.masters:
+        cluster.restart(name)
+    expect(person.page.locator("header")).to_contain_text("Healthy")
+    assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []

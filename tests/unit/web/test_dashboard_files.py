@@ -1,0 +1,15 @@
+"""The files of the dashboard."""
+
+import gzip
+import hashlib
+
+from tiflow.web.dashboard import DIRECTORY
+
+
+def test_the_libraries_are_as_they_were_downloaded():
+    digest = hashlib.sha256((DIRECTORY / "vendor/preact.js").read_bytes()).hexdigest()
+    assert digest in (DIRECTORY / "vendor/LICENSES.txt").read_text(), "run `make web-vendor`"
+
+
+def test_all_pages_together_are_small():
+    assert sum(len(gzip.compress(file.read_bytes())) for file in DIRECTORY.rglob("*.js")) < 120_000
