@@ -73,7 +73,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     person.finds_it_accessible()
 
     person.presses("j", "Enter")
-    person.sees("1 × exit code 3: cannot open file On e1", "UTC+5:30")
+    person.sees("1 \N{MULTIPLICATION SIGN} exit code 3: cannot open file On e1", "UTC+5:30")
     person.presses("j", "Enter")
     person.sees("Attempt 1 Failed*Exit code 3*Attempt 2 Failed", "Load older output", "69999 70000")
     expect(person.main.locator(".stderr .color-1")).to_have_text("<img src=x>")
@@ -84,7 +84,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     person.sees("17 matching lines")
     with person.page.expect_download() as download:
         person.chooses("Download", "link")
-    assert download.value.path().read_text().count("\n") == 70_002
+    assert download.value.path().read_bytes().count(b"\n") == 70_002
 
     for tab, text in {
         "tasks&state=failed": "reason index/2 Failed e1 2",

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from typing import Annotated, Literal
 
 from msgspec import Meta, json
+from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
@@ -64,6 +65,10 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
     id = call.path["id"]
     while True:
         (task,) = await call.ask(api.ListTasks(id, request.group, request.index, limit=1))
+        if 0 < request.attempt < task.attempt:
+            steps = (await call.ask(api.GetJobStory(id, request.group, request.index))).steps
+            for step in [one for one in steps if one.attempt == request.attempt and one.executor][-1:]:
+                task = replace(task, state="failed", attempt=step.attempt, executor=step.executor)  # it has ended
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(api.ListExecutors())
         alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
