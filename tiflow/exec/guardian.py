@@ -84,6 +84,7 @@ class Guardian:
         self._launcher_numbers = itertools.count(1)
         self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
         self._memories: dict[str, int] = {}  #: descriptors of the memory that worker processes share with the agent
+        self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, Message] = {}  #: ended commands that the agent may not know of
         self._killed: dict[int, float] = {}  #: pid → kill time, of killed processes that are not gone
@@ -196,6 +197,7 @@ class Guardian:
     def _start(self, order: Message, fds: list[int]) -> None:
         """Fork a child. `fds` of a worker process: socket, memory, stdout, stderr; of a command: see program.py."""
         token, guardian = order["token"], os.getpid()
+        self._keep_output_open(token, fds[2:] if order["op"] == "worker" else fds[:2])
         try:
             if order["op"] == "worker":
                 self._memories[token] = os.dup(fds[1])
@@ -206,6 +208,7 @@ class Guardian:
                 pid = procs.fork_for_exec()
         except OSError as error:
             self._drop_memory(token)
+            self._close_output(token)
             reason = f"no process could be started: {error.strerror}"
             self._send({"op": "error", "token": token, "error": reason, "final": False})
             return
@@ -216,6 +219,17 @@ class Guardian:
             self._started[token] = (*order["task"], time.monotonic())
         self._tokens[pid] = token
         self._pids[token] = pid
+
+    def _keep_output_open(self, token: str, write_ends: list[int]) -> None:
+        """Open a second read end of the pipes of stdout and stderr. Without it, the death of the agent would break
+        them, and a task could fail for that reason before it is killed and counted as lost."""
+        ends = self._outputs[token] = []
+        with suppress(OSError):
+            ends.extend(os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_NONBLOCK) for fd in write_ends)
+
+    def _close_output(self, token: str) -> None:
+        for fd in self._outputs.pop(token, ()):
+            os.close(fd)
 
     def _fork_launchers(self) -> None:
         guardian = os.getpid()
@@ -286,6 +300,8 @@ class Guardian:
         self._timer.close()
         for fd in (self._wake_r, self._wake_w, self._failures_r, self._failures_w, *self._memories.values()):
             os.close(fd)
+        for other in list(self._outputs):
+            self._close_output(other)
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         gc.enable()
         cgroups = self._cgroups.path if self._cgroups is not None and self._cgroups.memory else ""
@@ -346,6 +362,7 @@ class Guardian:
     def _note_exit(self, pid: int, status: int, used: resource.struct_rusage) -> None:
         token = self._tokens.pop(pid)
         del self._pids[token]
+        self._close_output(token)
         exit: Message = {"op": "exit", "token": token, "status": status}
         exit |= {"cpu_us": int((used.ru_utime + used.ru_stime) * 1e6), "memory_bytes": used.ru_maxrss << 10}
         cgroup = self._cgroup_names.pop(pid, token)

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import json
 import os
+import resource
 import socket
 from collections.abc import Callable
 
@@ -66,6 +67,22 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(m
         why = "no process could be started: Resource temporarily unavailable"
         assert answer == {"op": "error", "token": "c1", "error": why, "final": False}
         assert len(os.listdir("/proc/self/fd")) == files
+
+
+@pytest.mark.parametrize("op", ["worker", "command"])
+def test_the_output_of_a_child_does_not_break_when_the_agent_dies(monkeypatch, op):
+    monkeypatch.setattr(os, "fork", lambda: 1 << 30)
+    monkeypatch.setattr(procs, "fork_for_exec", lambda: 1 << 30)
+    (agent_end, guardian_end), (read_end, write_end) = socket.socketpair(), os.pipe()
+    with agent_end, guardian_end, open(write_end, "wb", buffering=0) as output:
+        guard = guardian.Guardian(guardian_end)
+        guard._start(command() | {"op": op}, [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
+        os.close(read_end)
+
+        assert output.write(b"x") == 1
+        guard._note_exit(1 << 30, 0, resource.getrusage(resource.RUSAGE_SELF))
+        with pytest.raises(BrokenPipeError):
+            output.write(b"x")
 
 
 def run(**order: object) -> tuple[str, bool]:
