@@ -30,10 +30,13 @@ const scope = Object.create(null);
 (function () {
 %s
 }).call(scope);
-export const html = scope.htm.bind(scope.preact.h);
+export const html = scope.htm.bind(function (...parts) {
+  this[0] = 3; // turns off the cache of constant elements, which would keep closed pages in memory
+  return scope.preact.h(...parts);
+});
 export const { render } = scope.preact;
 export const { useEffect, useErrorBoundary, useLayoutEffect, useMemo, useRef, useState } = scope.preactHooks;
-export const { computed, effect, signal, useComputed } = scope.preactSignals;
+export const { computed, effect, signal } = scope.preactSignals;
 """
 
 

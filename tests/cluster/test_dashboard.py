@@ -1,9 +1,11 @@
 """The stories of the dashboard, in Chromium behind a proxy. All actions use only the keyboard."""
 
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -266,3 +268,16 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
         cluster.restart(name)
     expect(person.page.locator("header")).to_contain_text("Healthy")
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
+
+
+def test_dev_opens_the_dashboard(popen, tmp_path: Path):
+    argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
+    dev = popen(
+        argv,
+        env=os.environ | {"BROWSER": f"curl --noproxy 127.0.0.1 -s -o {tmp_path}/page %s"},
+        stdout=PIPE,
+        text=True,
+    )
+    eventually(lambda: any("<title>tiflow" in page.read_text() for page in tmp_path.glob("page")), within_s=30)
+    dev.terminate()
+    assert "Dashboard:      http://127.0.0.1:" in dev.communicate()[0]
