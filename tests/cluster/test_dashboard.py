@@ -10,6 +10,7 @@ from subprocess import PIPE
 import pytest
 from playwright.sync_api import Browser, expect
 
+from tests.bench.scale.__main__ import simulated
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.test_rest import WAITS, Http
 from tests.dashboard.browser import DESKTOP, PROGRAM, Person, chromium
@@ -71,13 +72,13 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
     )
     assert (len(sizes) <= 8, 0 < sum(sizes) <= 60_000) == (True, True), sizes
     http("POST", "jobs", {"id": "nightly", "group": groups})
-    person.sees("Needs you Failed nightly 1 of 5 tasks failed: exit code 3: cannot open file")
+    person.sees("Needs you Failed nightly 1 of 5 tasks failed; 1*exit code 3: cannot open file")
     person.finds_it_accessible()
 
     person.presses("j", "Enter")
     person.sees("1 \N{MULTIPLICATION SIGN} exit code 3: cannot open file On e1", "UTC+5:30")
     person.presses("j", "Enter")
-    person.sees("Attempt 1 Failed*Exit code 3*Attempt 2 Failed", "Load older output", "69999 70000")
+    person.sees("Attempt 1 Failed*exit code 3*Attempt 2 Failed", "Load older output", "69999 70000")
     expect(person.main.locator(".stderr .color-1")).to_have_text("<img src=x>")
     person.main.get_by_label("Find lines").fill("1234")
     person.sees("4 matching lines in the part")
@@ -100,7 +101,7 @@ def test_a_failure_is_found_understood_and_retried(person: Person, http: Http, t
         person.finds_it_accessible()
     (tmp_path / "mended").touch()
     person.chooses("Retry…")
-    person.sees("1 failed, 0 canceled and 1 skipped")
+    person.sees("1 failed task and 1 skipped task")
     person.chooses("Retry tasks")
     person.sees("nightly Finished", "4 succeeded")
     person.chooses("Clone…")
@@ -143,6 +144,51 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         expect(person.page.get_by_role("dialog")).to_have_count(0)
         person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "Deleted 2 jobs")
     assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/Created"]
+
+
+def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, http: Http):
+    http("POST", "jobs", WAITS | {"id": "twice"})
+    person.opens("jobs/twice")
+    person.tabs_to(person.main.get_by_role("button", name="Cancel…"))
+    person.page.keyboard.down("Enter")
+    person.sees("Cancel twice?")
+    person.page.keyboard.down("Enter")  # the key repeats
+    person.page.keyboard.up("Enter")
+    person.finds_it_accessible()
+    assert http("GET", "jobs/twice")["state"] == "Created"
+
+    http("POST", "jobs/twice/cancel")
+    person.presses("Enter")
+    person.sees("Nothing was done: twice is canceled by now")
+    http("DELETE", "jobs/twice")
+    http("POST", "jobs", WAITS | {"id": "twice"})
+    person.presses("Enter")
+    person.sees("Nothing was done: twice is another job by now")
+    person.presses("Escape")
+    expect(person.main.locator("h1")).to_be_focused()
+
+    person.page.route("**/v1/jobs/twice?*", lambda route: route.fulfill(status=504))
+    person.sees("This is not current")
+    person.page.close()
+    person.faults[:] = [fault for fault in person.faults if not fault.startswith("Failed to load resource")]
+
+
+def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_cluster):
+    cluster = new_cluster(masters=1, executors=0, master_config={"keepalive-ttl": "20s"})
+    http = Http(cluster.http_addresses["m1"])
+    person = visit([http.address])
+    person.opens("executors", "No executor can run tasks")
+    with simulated(cluster, 8):
+        http("POST", "jobs", {"id": "endless", "argv": ["true"], "count": 128})
+        expect(person.main.get_by_title("alive, 16 of 16 slots")).to_have_count(8)
+        person.finds_it_accessible()
+        person.opens("jobs/endless", "128 running")
+        person.chooses("Cancel…")
+        person.chooses("Cancel job")
+        expect(person.main.get_by_label("Type 128")).to_be_focused()
+        person.presses(*"128", "Enter")
+        person.sees("128 canceled")
+    assert person.faults == []
 
 
 def test_executors_schedules_and_projects_are_managed(person: Person, http: Http):

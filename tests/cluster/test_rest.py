@@ -119,6 +119,21 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     }
 
 
+def test_many_failed_runs_of_a_schedule_hide_no_other_failure(http: Http):
+    def failed() -> list[str]:
+        return [
+            one["name"].partition("-")[0] for one in http("GET", "overview")["problems"] if one["state"] == "failed"
+        ]
+
+    for id in ("early", *(f"often-20300101T{number:06}Z" for number in range(101))):
+        http("POST", "jobs", WAITS | {"id": id, "queue-timeout": "1ms"})
+    http("GET", f"jobs/{id}?wait=30s")
+
+    assert (failed().count("often"), failed().count("early")) == (1, 1)
+    http("DELETE", "jobs/early")
+    assert "early" not in failed()
+
+
 def test_a_repeated_trigger_starts_one_run_which_a_changed_schedule_keeps(http: Http):
     http("POST", "schedules", {"name": "s", "cron": "0 0 29 2 *", "job": WAITS})
     first = http("POST", "schedules/s/trigger", idempotency_key="k")

@@ -348,6 +348,9 @@ class Leader:
     def _stretch_ms(self) -> int:
         return self._leases.stretch_ms(self._machine.state)
 
+    def log_ms(self) -> int:
+        return self._proposer.now_ms()
+
     def lease_ages_ms(self) -> dict[str, int]:
         return self._leases.ages_ms(asyncio.get_running_loop().time())
 

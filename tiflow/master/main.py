@@ -24,6 +24,7 @@ from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
+from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.feed import Feed, Status
 from tiflow.master.framework import FrameworkService
 from tiflow.master.leader import Leader
@@ -313,7 +314,13 @@ class _Master:
             self.read_relay,
             framework,
             AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
-            OverviewService(self.service, self.monitoring.activity, self.clock.own.now_ms, self.storage.status),
+            OverviewService(
+                self.service,
+                FailedJobs(self.machine),
+                self.monitoring.activity,
+                self.clock.own.now_ms,
+                self.storage.status,
+            ),
             cluster,
             self.storage,
         )

@@ -1,23 +1,26 @@
 """The service for the first page of the dashboard."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
+from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.job_list import list_jobs
+from tiflow.master.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.requests import Caller
 from tiflow.master.service import Service
-from tiflow.master.session import Session
 from tiflow.master.slices import in_slices
-from tiflow.master.views import job_info
+from tiflow.master.views import job_info, trouble_of
 from tiflow.rpc import api
 from tiflow.sched.state import State
+from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
+STATES = ("gone", "unhealthy", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
@@ -26,9 +29,15 @@ ARCHIVE_S_MAX = 0.5
 
 class OverviewService:
     def __init__(
-        self, jobs: Service, activity: Activity, wall_ms: Callable[[], int], metadata: Callable[[], dict[str, Any]]
+        self,
+        jobs: Service,
+        failed: FailedJobs,
+        activity: Activity,
+        wall_ms: Callable[[], int],
+        metadata: Callable[[], dict[str, Any]],
     ) -> None:
         self._jobs = jobs
+        self._failed = failed
         self._activity = activity
         self._wall_ms = wall_ms
         self._metadata = metadata
@@ -37,11 +46,13 @@ class OverviewService:
         state, leader, now_ms = await self._jobs.read(), self._jobs.reading_leader, self._wall_ms()
         sessions = leader.sessions if leader else {}
         failed, warning = await self._failed_jobs(state, now_ms)
-        problems = (*failed, *await self._active_jobs(state, now_ms), *await _executors(state, sessions, now_ms))
+        problems = (*failed, *await self._active_jobs(state, now_ms), *await _executors(state, leader, now_ms))
+        by_state = {name: [one for one in problems if one.state == name] for name in STATES}
         executors, slots = count_executors(state, sessions)
         return Overview(
             now_ms=now_ms,
-            problems=problems,
+            problems=tuple(one for found in by_state.values() for one in found[:EACH_MAX]),
+            more=tuple(name for name, found in by_state.items() if len(found) > EACH_MAX),
             throughput=self._activity.throughput(now_ms),
             jobs=state.job_counts(),
             executors=executors,
@@ -58,7 +69,8 @@ class OverviewService:
                 page = await list_jobs(state, self._jobs.archive, request)
         except TimeoutError:
             page, warning = await list_jobs(state, None, request), "archived jobs are missing: the archive is slow"
-        newest = sorted(page.jobs, key=lambda job: job.ended_at_ms or 0, reverse=True)[:EACH_MAX]
+        jobs = sorted([*self._failed.by_id.values(), *page.jobs], key=_end_ms)
+        newest = sorted({schedule_of(job.id) or job.uid: job for job in jobs}.values(), key=_end_ms, reverse=True)
         problems = [Problem("job", job.id, "failed", job.error or _failures(job), job.ended_at_ms) for job in newest]
         return [one for one in problems if now_ms - (one.at_ms or 0) < DAY_MS], warning or page.warning
 
@@ -72,23 +84,26 @@ class OverviewService:
         waiting = [
             Problem("job", job.id, "waiting", reason.text, job.submitted_at_ms)
             for job in jobs
-            if (reason := reasons.get(job.uid))
-            and (reason.has_no_executor or now_ms - job.submitted_at_ms > LONG_WAIT_MS)
+            if (reason := reasons.get(job.uid)) and (reason.is_urgent or now_ms - job.submitted_at_ms > LONG_WAIT_MS)
         ]
-        return failing[:EACH_MAX] + waiting[:EACH_MAX]
+        return failing + waiting
+
+
+def _end_ms(job: JobInfo) -> int:
+    return job.ended_at_ms or 0
 
 
 def _failures(job: JobInfo) -> str:
-    return f"{job.failed:,} of {job.total:,} tasks failed"
+    return "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
 
 
-async def _executors(state: State, sessions: Mapping[str, Session], now_ms: int) -> list[Problem]:
-    unhealthy, gone = [], {}
+async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
+    unhealthy, gone, log_ms = [], {}, leader.log_ms() if leader else 0
     async for one in in_slices(list(state.executors.values())):
-        session, failures = sessions.get(one.uid), state.failures.get(one.name)
-        if session and (reason := session.unhealthy or session.stuck):
+        failures = state.failures.get(one.name)
+        if leader and (reason := trouble_of(state, one, leader.sessions.get(one.uid), log_ms)):
             unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
         # an executor that was stopped in order has no failure
         elif failures and one.name not in state.names and now_ms - one.ended_at_ms < GONE_MS:
             gone[one.name] = Problem("executor", one.name, "gone", failures.reason, one.ended_at_ms)
-    return unhealthy[:EACH_MAX] + sorted(gone.values(), key=lambda one: one.at_ms or 0, reverse=True)[:EACH_MAX]
+    return unhealthy + sorted(gone.values(), key=lambda one: one.at_ms or 0, reverse=True)

@@ -23,10 +23,10 @@ _decode_info = msgpack.Decoder(JobInfo).decode
 
 def job_info(state: State, job: Job) -> JobInfo:
     job = state.jobs.get(job.id, job)
-    return _info(job, state.groups_of(job))
+    return info_of(job, state.groups_of(job))
 
 
-def _info(job: Job, groups: tuple[Group, ...]) -> JobInfo:
+def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
     status = job_state(job, groups)
     return JobInfo(
         id=job.id,
@@ -73,7 +73,7 @@ def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
     def filled(view: Struct) -> dict[str, Any]:
         return {name: value for name, value in asdict(view).items() if value}
 
-    info = _info(job, groups)
+    info = info_of(job, groups)
     return msgpack.encode(filled(info) | {"groups": list(map(filled, info.groups)), "dropped": filled(info.dropped)})
 
 
@@ -206,8 +206,18 @@ def executor_info(state: State, executor: Executor, session: Session | None, now
             resource: sum(need * tasks for need, tasks in load.items())
             for resource, load in state.loads.get(executor.uid, {}).items()
         },
+        trouble=trouble_of(state, executor, session, now_ms),
         gone_at_ms=None if executor.alive else executor.ended_at_ms,
     )
+
+
+def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> str:
+    """See `ExecutorInfo.trouble`."""
+    if session is None or not executor.alive:
+        return "has no session with the leader" if executor.alive else ""
+    if left_ms := state.excluded_ms(executor, now_ms):
+        return f"gets no tasks for {left_ms // 1_000} s: {state.failures[executor.name].reason}"
+    return session.unhealthy or session.stuck
 
 
 def executor_state(state: State, executor: Executor, session: Session | None) -> str:

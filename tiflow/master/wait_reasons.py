@@ -14,7 +14,7 @@ LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs 
 
 class Reason(Struct, frozen=True):
     text: str = ""
-    has_no_executor: bool = False  #: whether the job would also wait in an idle cluster
+    is_urgent: bool = False  #: whether the job would also wait in an idle cluster, or lacks a member
     revision: int = 0
     at_s: float = float("-inf")
 
@@ -24,8 +24,9 @@ class WaitReasons:
         self._known: dict[int, Reason] = {}  #: by job uid, the oldest first
 
     async def of(self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]]) -> dict[int, Reason]:
-        """Return reasons by uid, for jobs with waiting tasks and no running ones."""
-        waiting = [job for job in jobs if job.state in ("Created", "Running") and not job.running]
+        """Return reasons by uid, for jobs without running tasks, and for long-running ones."""
+        active = (job for job in jobs if job.state in ("Created", "Running"))
+        waiting = [job for job in active if job.long_running or not job.running]
         while self._known and monotonic() - self._known[oldest := next(iter(self._known))].at_s > KEPT_S:
             del self._known[oldest]
         used_s = 0.0
@@ -47,4 +48,4 @@ def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
         return Reason("", False, job.revision, monotonic())
     has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
-    return Reason(first.summary, has_none, job.revision, monotonic())
+    return Reason(first.summary, has_none or (job.long_running and not first.candidates), job.revision, monotonic())

@@ -8,6 +8,7 @@ at each of their times: right after the gap if a time is skipped, and only once 
 the local clock: they do not fire in a skipped hour, and fire twice in a repeated one.
 """
 
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
@@ -52,6 +53,12 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
     return next(
         (at_ms for at_ms in _times(cron, timezone, until_ms + 1_000, reverse=True) if at_ms <= until_ms), None
     )
+
+
+def schedule_of(job_id: str) -> str:
+    """Return the name in an id that has the form of `run_id`; "" for other ids."""
+    found = re.fullmatch(r"(.+)-\d{8}T[\d.]+Z", job_id)
+    return found[1] if found else ""
 
 
 def run_id(schedule: str, at_ms: Millis) -> str:

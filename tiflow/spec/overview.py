@@ -30,7 +30,8 @@ class Overview(Struct, frozen=True):
     """Whether work is going through, and what needs attention."""
 
     now_ms: Millis
-    problems: tuple[Problem, ...]  #: a few of each state
+    problems: tuple[Problem, ...]  #: a few of each state; of a schedule, only its last failed run
+    more: tuple[str, ...]  #: the states that have more problems
     throughput: Throughput
     jobs: dict[str, int]  #: by state
     executors: dict[str, int]  #: by state

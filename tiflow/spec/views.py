@@ -333,6 +333,7 @@ class ExecutorInfo(Struct, frozen=True):
     clock_offset_ms: int = 0  #: how far its clock is ahead of the leader's
     relay: str = ""  #: name of the master that relays its session, because it cannot reach the leader; "" if it can
     requested: dict[str, int] = {}  #: resources that its placed tasks need, in the units of `capacity`
+    trouble: str = ""  #: why it is not connected, excluded, unhealthy or stuck; "" if it is none of these
     gone_at_ms: Millis | None = None  #: when it stopped or was lost; None if it is alive
     lease_age_ms: Millis | None = None  #: time since its lease was renewed; None if unknown
     #: attempts that failed there in the last hour, as far as the master has seen them; None if unknown

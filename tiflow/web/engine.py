@@ -61,6 +61,7 @@ class Executor(ExecutorInfo, frozen=True):
 
     connected: bool | None = True  # type: ignore[assignment]
     unhealthy: str | None = ""  # type: ignore[assignment]
+    trouble: str | None = ""  # type: ignore[assignment]
     stuck: str | None = ""  # type: ignore[assignment]
     id: str = ""
 
@@ -96,7 +97,7 @@ def job_view(info: JobInfo) -> Job:
 
 
 def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
-    unknown: dict[str, Any] = dict.fromkeys(("connected", "unhealthy", "stuck") if without_leader else ())
+    unknown: dict[str, Any] = dict.fromkeys(("connected", "unhealthy", "stuck", "trouble") if without_leader else ())
     return Executor(**asdict(info) | unknown, id=info.uid)
 
 

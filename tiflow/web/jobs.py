@@ -1,7 +1,6 @@
 """The routes for jobs and schedules that do more than pass on a request."""
 
 import asyncio
-import re
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from random import SystemRandom
@@ -15,6 +14,7 @@ from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.ids import new_id
 from tiflow.rpc import api
 from tiflow.sched.model import JobState
+from tiflow.spec.cron import schedule_of
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
 from tiflow.spec.model import JobSpec
@@ -26,7 +26,6 @@ from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
 
 WAIT_MS_MAX = 30_000
-_RUN_TIME = re.compile(r"-\d{8}T[\d.]+Z$")  # see `cron.run_id`
 
 
 class JobFilter(Parameters, frozen=True):
@@ -145,7 +144,7 @@ def _matcher(wanted: JobFilter) -> Callable[[JobInfo], bool]:
         and (not types or job.type in types)
         and (not projects or job.project in projects)
         and labels <= job.labels.items()
-        and (not wanted.schedule or _RUN_TIME.sub("", job.id) == wanted.schedule != job.id)
+        and (not wanted.schedule or schedule_of(job.id) == wanted.schedule)
         and wanted.submitted_after_ms < job.submitted_at_ms < (wanted.submitted_before_ms or float("inf"))
     )
 

@@ -36,6 +36,10 @@ class LogQuery(Parameters, frozen=True):
     follow: Annotated[bool, Meta(description="wait for the task, and continue until its attempt has ended")] = False
 
 
+class _NoOutput(NotFound):
+    pass
+
+
 async def get_logs(call: Call) -> Stream:
     query, job = call.query, await call.ask(api.GetJob(call.path["id"]))
     if not job.groups:
@@ -90,7 +94,7 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
             raise unanswered
         if not (request.follow and task.state in ("waiting", "placed", "running")):
             gone = {holder, *(one.name for one in executors)} - {"", *(one.name for one in alive)}
-            raise (Gone if holder in gone else NotFound)(
+            raise (Gone if holder in gone else _NoOutput)(
                 f"task {task.index} of group {task.group} of job {id} has no output: "
                 f"{why_no_output(task, request.attempt, gone)}"
             )
@@ -140,11 +144,15 @@ async def _events(call: Call, request: pb.LogsRequest) -> AsyncGenerator[bytes, 
     offsets = dict(request.offsets)
     decoder = codecs.getincrementaldecoder("utf-8")  # a chunk may end within a character
     decoders: dict[str, codecs.IncrementalDecoder] = defaultdict(lambda: decoder("replace"))
-    async with aclosing(_chunks(call, request)) as chunks:
-        async for chunk in chunks:
-            text = decoders[chunk.stream].decode(chunk.data)
-            offsets[chunk.stream] = max(0, chunk.end - len(decoders[chunk.stream].getstate()[0]))
-            id = "-".join(map(str, (chunk.attempt, *(offsets.get(name, "") for name in _STREAMS))))
-            data = json.encode({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
-            yield b"id: %s\ndata: %s\n\n" % (id.encode(), data)
-    yield b"event: end\ndata: {}\n\n"  # without it, a browser cannot tell the end from a lost connection
+    end = {}
+    try:
+        async with aclosing(_chunks(call, request)) as chunks:
+            async for chunk in chunks:
+                text = decoders[chunk.stream].decode(chunk.data)
+                offsets[chunk.stream] = max(0, chunk.end - len(decoders[chunk.stream].getstate()[0]))
+                id = "-".join(map(str, (chunk.attempt, *(offsets.get(name, "") for name in _STREAMS))))
+                data = json.encode({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
+                yield b"id: %s\ndata: %s\n\n" % (id.encode(), data)
+    except _NoOutput as error:
+        end["reason"] = str(error)
+    yield b"event: end\ndata: %b\n\n" % json.encode(end)  # tells the end from a lost connection

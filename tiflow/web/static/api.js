@@ -9,7 +9,8 @@ const POLL_MS = 5000;
 const BURST = 4; // reloads that may follow each other without a pause
 const PAUSE_FACTOR = 20; // after these, a view uses at most 5 % of the time of a master
 
-export const pathOf = (kind, name, rest = "") => `${kind}/${encodeURIComponent(name)}${rest && `/${rest}`}`;
+/** Masters decode a slash before they choose the route, so it is replaced by a sign that no name has. */
+export const pathOf = (kind, name, rest = "") => `${kind}/${encodeURIComponent(name.replace(/\/|^\.+$/g, "?"))}${rest && `/${rest}`}`;
 export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "available" });
 
 /** Throws an Error with `status`, which is 0 if no master has answered. */
@@ -17,8 +18,9 @@ export async function request(url, options = {}) {
   const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => null);
   if (response?.ok) return response;
   const body = await response?.json().catch(() => null);
+  const message = body?.message?.replace(/[;.] GET \/api.*/, "").replaceAll("`", ""); // without advice for programs
   const silence = `the master does not answer${options.method ? "; it may have made the change" : ""}`;
-  throw Object.assign(new Error(body?.message ?? silence), { status: body?.code ? response.status : 0 });
+  throw Object.assign(new Error(message ?? silence), { status: body?.code ? response.status : 0 });
 }
 
 export const get = async (path) => (await request(urlOf(path))).json();
@@ -56,7 +58,7 @@ class Source {
     this.path = path;
     this.options = options;
     this.topics = options.topics ?? [];
-    this.state = signal({ data }); // also error, readAtMs, leader, contactMs
+    this.state = signal({ data }); // after the first read also error, readAtMs, leader, contactMs
     this.revision = 0; // of the answer
     this.needed = 0; // events before this revision are not applied, so the answer must contain them
     this.missed = null; // during a read: the messages that have arrived

@@ -9,6 +9,7 @@ import { Empty, Icon, Loading, State, dialog, toast, toneOf } from "./ui.js";
 const PAGES = ["overview", "jobs", "executors", "masters", "schedules", "projects"];
 const DETAILS = new Map([["jobs", "job/page"], ["executors", "pages/executor"]]);
 const CLUSTER = document.documentElement.dataset.cluster;
+const EFFECT = "Executors stop their tasks within seconds, unless a hold is set, and run them again later. No job is lost.";
 const OLD_MS = 5000;
 
 const moduleName = computed(() => {
@@ -38,12 +39,13 @@ const troubles = computed(() => {
   if (!data) return [];
   const found = [];
   const [title, ...rest] = data.raft.trouble.split(": ");
-  if (title) found.push(["down", capital(title), `${capital(rest.join(": "))}. ${leader ? "" : `No tasks start. ${old}`}`]);
+  if (title) found.push(["down", capital(title), `${capital(rest.join(": "))}. ${leader ? "" : `${EFFECT} ${old}`}`]);
   else if (!leader) found.push(["degraded", "This master has no contact with the leader", old]);
   const peers = data.raft.masters.flatMap((one) => one.peers);
   for (const one of title ? [] : data.raft.masters) {
+    const elected = data.raft.masters.find((each) => each.is_leader)?.leaders.at(-1);
     const silentMs = peers.find((peer) => [one.name, one.address].includes(peer.name))?.last_contact_ms;
-    if (one.error) found.push(["degraded", `Master ${one.name} does not answer`, `${silentMs ? `Its last contact was ${duration(silentMs, true)} ago. ` : ""}Work continues. Start it again before another one fails.`]);
+    if (one.error) found.push(["degraded", `Master ${one.name} does not answer`, `${silentMs ? `Its last contact was ${duration(silentMs, true)} ago. ` : elected ? `It has been silent since ${timeOfDay(elected[2])} or earlier. ` : ""}Work continues. Start it again before another one fails.`]);
     else if (one.disk !== "ok") found.push(["degraded", `The disk of ${one.name} is nearly full`, `${bytes(one.disk_free_bytes)} are free. Free up to ${bytes(one.disk_reserve_bytes)} or more.`]);
   }
   const { state, error: reason, backup_error } = data.metadata;
@@ -88,10 +90,10 @@ function Settings() {
   </label>`;
   const caller = overview.state.value.data?.caller;
   return html`<footer>
-    ${choice("Time", zone, { local: zone.value === "utc" ? "Local" : `Local, ${timeParts(Date.now())[2]}`, utc: "UTC" })}
+    ${choice("Time", zone, { local: zone.value === "utc" ? "Local" : `Local (${timeParts(Date.now())[2]})`, utc: "UTC" })}
     ${choice("Theme", theme, { system: "System", light: "Light", dark: "Dark" })}
-    <p>Updates <b>${isLive.value === false ? "Every 5 s" : "Live"}</b></p>
-    ${caller && html`<p>${capital(caller.role)} <b>${caller.name}</b></p>`}
+    <p>Updates <b>${health.value === "unknown" ? "None" : isLive.value === false ? "Every 5 s" : "Live"}</b></p>
+    ${caller && html`<p>You <b>${caller.name}, ${caller.role}</b></p>`}
     <button onClick=${() => open("Keys")}>Keys <kbd>?</kbd></button>
   </footer>`;
 }
@@ -126,5 +128,12 @@ addEventListener("keydown", (event) => {
   }[event.key];
   if (action) (event.preventDefault(), action());
 });
+
+// If the focused element is removed, keyboards and screen readers continue at the heading.
+let focused = null;
+addEventListener("focusin", (event) => (focused = event.target));
+new MutationObserver(() => {
+  if (focused?.isConnected === false && document.activeElement === document.body) document.querySelector("h1")?.focus({ preventScroll: true });
+}).observe(document.body, { childList: true, subtree: true });
 
 render(html`<${Navigation} /><main><${Banners} /><${View} /><${Overlays} /></main><${Settings} />`, document.getElementById("app"));

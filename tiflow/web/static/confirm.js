@@ -3,7 +3,7 @@ import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
 import { capital } from "./format.js";
 import { dialog, toast } from "./ui.js";
 
-const TYPED_FROM = 100; // to stop more tasks than this, their number must be typed
+export const TYPED_FROM = 100; // to stop more tasks than this, their number must be typed
 
 export function Modal({ label, children, ...attributes }) {
   const element = useRef();
@@ -16,8 +16,9 @@ export function Modal({ label, children, ...attributes }) {
   return html`<dialog ref=${element} aria-label=${label} closedby="any" onCancel=${onCancel} ...${attributes}>${children}</dialog>`;
 }
 
-function Confirm({ title, text, verb, isDangerous, stops = 0, fields = [], run, requestKey }) {
+function Confirm({ title, text, verb, isDangerous, stops = () => 0, fields = [], run, requestKey }) {
   const [{ isBusy, error }, setState] = useState({});
+  const [values, setValues] = useState({});
   const submit = async (event) => {
     event.preventDefault();
     if (isBusy) return;
@@ -31,12 +32,15 @@ function Confirm({ title, text, verb, isDangerous, stops = 0, fields = [], run, 
       else toast.value = `${verb} has failed: ${message}`;
     }
   };
-  const typed = { label: `Type ${stops}, the number of running tasks`, pattern: `${stops}`, required: true, inputmode: "numeric" };
+  const count = stops(values);
+  const typed = { label: `Type ${count}, the number of running tasks`, pattern: `${count}`, required: true, inputmode: "numeric" };
+  const onInput = (event) => setValues(Object.fromEntries(new FormData(event.currentTarget)));
+  const ignoreHeldKey = (event) => event.repeat && event.key === "Enter" && event.preventDefault();
   return html`<${Modal} label=${title}>
-    <form onSubmit=${submit}>
+    <form onSubmit=${submit} onInput=${onInput} onKeyDown=${ignoreHeldKey}>
       <h2>${title}</h2>
       <p>${text}</p>
-      ${[...(stops > TYPED_FROM ? [typed] : []), ...fields].map(({ label, ...input }) => html`<label>${label}<input autocomplete="off" ...${input} /></label>`)}
+      ${[...fields, ...(count > TYPED_FROM ? [typed] : [])].map(({ label, ...input }) => html`<label>${label}<input autocomplete="off" ...${input} /></label>`)}
       ${error && html`<p class="error" role="alert">${error}</p>`}
       <div class="actions">
         <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>
@@ -52,7 +56,7 @@ function Confirm({ title, text, verb, isDangerous, stops = 0, fields = [], run, 
  * @param {any} question.text
  * @param {string} question.verb
  * @param {boolean} [question.isDangerous]
- * @param {number} [question.stops] Running tasks that the change stops.
+ * @param {(values: any) => number} [question.stops] Running tasks that the change stops.
  * @param {object[]} [question.fields] The `label` and the attributes of each input.
  * @param {(values: any, key: string) => Promise<string>} question.run Makes the change, and returns what happened.
  */

@@ -2,6 +2,8 @@
 import { html, useMemo } from "./vendor/preact.js";
 
 const OTHER_CODES = /\x1b\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\x1b\[[0-?]*[ -/]*[@-ln-~]|\x1b\(B|[\x00-\x08\x0b\x0c\x0e-\x1a]/g;
+const MARKS_MAX = 200; // in one block: more would freeze the page
+const STYLES_MAX = 800;
 const STYLE = /\x1b\[([\d;:]*)m/;
 
 /** A progress bar overwrites its line, so only the last version is kept. */
@@ -16,9 +18,12 @@ export function linesOf(text, wanted = "") {
 function styled(text, wanted) {
   const found = wanted && new RegExp(`(${wanted.replace(/[^\w\s]/g, "\\$&")})`, "i");
   let [color, isBold] = [0, false];
-  return text.split(STYLE).map((part, at) => {
+  const parts = text.split(STYLE);
+  if (parts.length > 2 * STYLES_MAX) return parts.filter((_, at) => at % 2 === 0).join("");
+  const hasMarks = found && text.split(found).length <= 2 * MARKS_MAX;
+  return parts.map((part, at) => {
     if (at % 2 === 0) {
-      const marked = found ? part.split(found).map((piece, index) => (index % 2 ? html`<mark>${piece}</mark>` : piece)) : part;
+      const marked = hasMarks ? part.split(found).map((piece, index) => (index % 2 ? html`<mark>${piece}</mark>` : piece)) : part;
       return part && (color || isBold) ? html`<span class="color-${color} ${isBold ? "bold" : ""}">${marked}</span>` : marked;
     }
     for (const code of part.replace(/\b[34]8;(5;\d+|2;\d+;\d+;\d+)/g, "39").split(";").map(Number)) {

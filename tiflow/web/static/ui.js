@@ -1,5 +1,6 @@
 // The parts that all pages are made of.
 import { html, signal, useEffect, useState } from "./vendor/preact.js";
+import { overview } from "./api.js";
 import { absolute, capital, duration, now, percent, relative, sum } from "./format.js";
 
 const RING = "M14 8A6 6 0 1 1 2 8a6 6 0 0 1 12 0Z";
@@ -24,11 +25,11 @@ const ICONS = {
 };
 const STATES = {
   ok: "finished succeeded alive healthy active follower leader",
-  bad: "failed lost unreachable down result-lost",
+  bad: "failed lost unreachable down gone result-lost",
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
-  off: "canceled canceling skipped gone released",
+  off: "canceled canceling skipped released",
 };
 
 /** Return the name of the shape and of the color of a state. */
@@ -36,7 +37,7 @@ export const toneOf = (state) => Object.keys(STATES).find((key) => STATES[key].s
 export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 
 export const State = ({ of, children }) =>
-  html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} />${children ?? (of === "Created" ? "Waiting" : capital(of))}</span>`;
+  html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} /><span>${children ?? (of === "Created" ? "Waiting" : capital(of))}</span></span>`;
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
 export const Took = ({ job }) => {
@@ -64,20 +65,20 @@ export const shortReason = (text = "") =>
 
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };
-  return html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span>${percent(succeeded, total)}</span></span>`;
+  return html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title="Succeeded">${percent(succeeded, total)}</span></span>`;
 }
 
 export const toast = signal("");
 export const dialog = signal(null);
 
-export function Copy({ text }) {
+export function Copy({ text, name = text }) {
   const copy = () => {
     const onCopy = (event) => (event.clipboardData.setData("text/plain", text), event.preventDefault());
     document.addEventListener("copy", onCopy); // navigator.clipboard needs HTTPS
-    toast.value = document.execCommand("copy") ? `Copied ${text}` : "The browser does not allow copying";
+    toast.value = document.execCommand("copy") ? `Copied ${name}` : "The browser does not allow copying";
     document.removeEventListener("copy", onCopy);
   };
-  return html`<button type="button" class="copy" aria-label="Copy ${text}" onClick=${copy}><${Icon} name="copy" /></button>`;
+  return html`<button type="button" class="copy" aria-label="Copy ${name}" onClick=${copy}><${Icon} name="copy" /></button>`;
 }
 
 /** The link of a row, which j and k select. */
@@ -88,7 +89,7 @@ export const Note = ({ children }) => children && html`<p class="note warn"><${I
 export const Heading = ({ title, parent, command, state, children }) =>
   html`<div class="heading">
     ${parent && html`<a class="parent" href="#/${parent}">${capital(parent)}</a>`}
-    <h1>${title}</h1>
+    <h1 tabindex="-1">${title}</h1>
     ${parent && html`<${Copy} text=${title} />`} ${state && html`<${State} of=${state} />`}
     <div class="actions">${command && html`<${Command} text=${command} />`}${children}</div>
   </div>`;
@@ -121,5 +122,8 @@ export function Loading() {
 export function loaded({ data = null, error = null, readAtMs = 0 }, show) {
   if (!data && !error) return html`<${Loading} />`;
   if (!data) return html`<${Empty} title=${error.status === 404 ? "Not found" : "This cannot be shown"}>${capital(error.message)}<//>`;
-  return [html`<${Note}>${error && (error.status > 0 || !readAtMs) && `This is not current: ${error.message}`}<//>`, show(data)];
+  const isOld = error && (error.status > 0 || !readAtMs || !overview.state.value.error);
+  // an answer that was not read yet is that of the previous filter
+  return html`<${Note}>${isOld && `This is not current: ${error.message}.`}<//>
+    <div class="answer" aria-busy=${!readAtMs || null}>${show(data)}</div>`;
 }

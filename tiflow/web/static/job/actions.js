@@ -1,9 +1,9 @@
 // The changes of jobs.
 import { html } from "../vendor/preact.js";
-import { pathOf, send } from "../api.js";
-import { Action, confirm } from "../confirm.js";
+import { get, pathOf, send } from "../api.js";
+import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
-import { href, setQuery } from "../route.js";
+import { href, route, setQuery } from "../route.js";
 import { countsOf, isLongRunning } from "../ui.js";
 
 const NAMES_MAX = 10;
@@ -14,7 +14,17 @@ const ORDERS = [
   { verb: "Delete", done: "Deleted", states: ["Finished", "Failed", "Canceled"], effect: "Results, logs and history are removed. This cannot be undone." },
 ];
 
-function order({ verb, done, effect }, jobs, isList) {
+/** Read jobs again, because a dialog may have been open for hours. Throws if they no longer fit its question. */
+async function unchanged(jobs, states) {
+  const current = await Promise.all(jobs.map((job) => get(pathOf("jobs", job.id))));
+  for (const [at, { id, uid, state }] of current.entries()) {
+    if (uid !== jobs[at].uid) throw new Error(`nothing was done: ${id} is another job by now`);
+    if (states && !states.includes(state)) throw new Error(`nothing was done: ${id} is ${state.toLowerCase()} by now`);
+  }
+  return current;
+}
+
+function order({ verb, done, effect, states }, jobs, isList) {
   const [total, running] = ["total", "running"].map((key) => sum(jobs, (job) => countsOf(job)[key]));
   const ids = jobs.map((job) => job.id);
   const what = ids.length > 1 ? plural(ids.length, "job") : ids[0];
@@ -24,21 +34,28 @@ function order({ verb, done, effect }, jobs, isList) {
     text: `${names}: ${plural(total, "task")}, ${number(running)} running. ${effect}`,
     verb: `${verb} ${ids.length > 1 ? "jobs" : "job"}`,
     isDangerous: verb === "Cancel" || verb === "Delete",
-    stops: verb === "Cancel" ? running : 0,
+    stops: () => (verb === "Cancel" ? running : 0),
     fields: verb === "Delete" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
     async run({ reason }) {
+      const runningNow = sum(await unchanged(jobs, states), (job) => countsOf(job).running);
+      if (verb === "Cancel" && running <= TYPED_FROM && runningNow > TYPED_FROM) {
+        throw new Error(`nothing was done: ${number(runningNow)} tasks are running by now; close this and ask again`);
+      }
       if (verb === "Delete" && !isList) {
         await send("DELETE", pathOf("jobs", what));
         location.hash = href("jobs");
       } else {
         const errors = Object.entries((await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, reason })).errors);
         if (errors.length) throw new Error(`${done} ${ids.length - errors.length} of ${ids.length}. ${errors[0][0]}: ${errors[0][1].message}`);
-        setQuery({ selected: "", until: "" });
+        setQuery(noSelection(route.value.query));
       }
       return `${done} ${what}`;
     },
   });
 }
+
+/** The token of a page is valid only with the filter `until` that it was made with. */
+export const noSelection = (query) => ({ selected: "", ...(query.until && { until: "", page: "" }) });
 
 /** A button for each order that applies to some of the jobs. */
 export const Orders = ({ jobs, isList = false }) =>
@@ -48,12 +65,17 @@ export const Orders = ({ jobs, isList = false }) =>
   });
 
 function retry(job) {
-  const { failed, canceled, skipped, succeeded } = countsOf(job);
+  const { failed, canceled, skipped } = countsOf(job);
+  const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
   confirm({
     title: `Retry ${job.id}?`,
-    text: `This runs ${number(failed)} failed, ${number(canceled)} canceled and ${number(skipped)} skipped tasks. The ${number(succeeded)} that succeeded do not run again.`,
+    text: `This runs ${kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ")}, but no task that has succeeded.`,
     verb: "Retry tasks",
-    run: (_, key) => send("POST", pathOf("jobs", job.id, "retry"), {}, key).then(() => `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`),
+    async run(_, key) {
+      await unchanged([job], [job.state]);
+      await send("POST", pathOf("jobs", job.id, "retry"), {}, key);
+      return `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`;
+    },
   });
 }
 
@@ -64,6 +86,7 @@ function clone(job) {
     verb: "Submit job",
     fields: [{ label: "Id of the new job", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true }],
     async run(values, key) {
+      await unchanged([job]);
       const { id } = await send("POST", pathOf("jobs", job.id, "clone"), values, key);
       location.hash = href("jobs", id);
       return `Submitted ${id}`;

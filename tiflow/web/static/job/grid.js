@@ -103,7 +103,7 @@ function Cells({ job, group, query, data }) {
     zoom(event.deltaY < 0 ? 1 / 2 : 2);
   };
 
-  const range = (start, stop) => `Tasks ${number(start)} to ${number(Math.min(to, stop) - 1)}`;
+  const range = (start, stop) => Math.min(to, stop) - start === 1 ? `Task ${number(start)}` : `Tasks ${number(start)} to ${number(Math.min(to, stop) - 1)}`;
   const state = STATES[codeAt(data.cells, worst[cell])].name;
   const caption = cell < 0
     ? `${range(from, to)}${per > 1 ? `; a cell shows the worst of ${number(per)}` : ""}`

@@ -1,12 +1,12 @@
 // One task: its attempts side by side, and the output of one of them.
 import { html, useEffect, useRef, useState } from "../vendor/preact.js";
 import { pathOf, request, urlOf, useData } from "../api.js";
-import { Chips, Facts, Field, Toggle } from "../controls.js";
-import { bytes, capital, duration, plural, sum, timeOfDay } from "../format.js";
+import { Chips, Field, Toggle } from "../controls.js";
+import { bytes, capital, duration, plural, sum } from "../format.js";
 import { isVisible } from "../live.js";
 import { countIn, here, withQuery } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
-import { Command, Empty, Loading, Note, State, Time, loaded } from "../ui.js";
+import { Command, Empty, Loading, Note, State, Table, Time, loaded } from "../ui.js";
 import { GroupSelect, NoTasks, executorLink, useGroup } from "./tasks.js";
 
 const TAIL_BYTES = 256 << 10;
@@ -15,24 +15,36 @@ const BLOCK_CHARS = 16 << 10; // only the last block is drawn again when output 
 const BLOCKS_MAX = 2000;
 const ATTEMPTS_MAX = 10;
 const DRAW_MS = 100;
+const POLL_MS = 500;
+const TIMEOUT_MS = 10000;
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Yield the events of a log, and continue after a lost connection. EventSource would hide the text of errors. */
-async function* eventsOf(path, signal) {
-  for (let lastId = ""; !signal.aborted; await sleep(1000)) {
+/** Yield the events of one response. EventSource would hide the text of errors. */
+async function* eventsIn(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = "", part; !(part = await reader.read()).done; ) {
+    const messages = (rest + part.value).split("\n\n");
+    rest = messages.pop();
+    for (const message of messages) {
+      const [, id, data] = message.match(/^(?:id: (\S+)|event: end)\ndata: (.*)$/s) ?? [];
+      if (data) yield { ...JSON.parse(data), id };
+    }
+  }
+}
+
+/** Ask for new output while `mayGrow`. A stream would use up one of the six connections of the browser. */
+async function* eventsOf(path, stop, mayGrow) {
+  for (let lastId = "", beganMs; !stop.aborted; await sleep(Math.min(3000, POLL_MS + 10 * (Date.now() - beganMs)))) {
+    beganMs = Date.now();
+    const isLast = !mayGrow();
     try {
-      const response = await request(urlOf(path), { signal, headers: { accept: "text/event-stream", "last-event-id": lastId } });
-      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-      yield {};
-      for (let rest = "", part; !(part = await reader.read()).done; ) {
-        const messages = (rest + part.value).split("\n\n");
-        rest = messages.pop();
-        for (const message of messages) {
-          if (message.startsWith("event: end")) return yield { isComplete: true };
-          const [, id, data] = message.match(/^id: (\S+)\ndata: (.*)$/s) ?? [];
-          if (id) yield { ...JSON.parse(data), id: (lastId = id) };
-        }
+      const signal = AbortSignal.any([stop, AbortSignal.timeout(TIMEOUT_MS)]);
+      const headers = { accept: "text/event-stream", "last-event-id": lastId };
+      for await (const event of eventsIn(await request(urlOf(path), { signal, headers }))) {
+        lastId = event.id ?? lastId;
+        yield event;
+        if (!event.id && isLast) return;
       }
     } catch (error) {
       yield { error };
@@ -55,7 +67,9 @@ function append(blocks, { stream, data }, charsMax) {
   return blocks.length < count;
 }
 
-function useLog(path, tail, follows) {
+function useLog(path, tail, follows, isRunning) {
+  const mayGrow = useRef();
+  mayGrow.current = follows && isRunning;
   const [log, setLog] = useState({ blocks: [] });
   useEffect(() => {
     if (!isVisible.value) return;
@@ -63,7 +77,7 @@ function useLog(path, tail, follows) {
     const [blocks, streams] = [[], new Set()];
     let [state, timer] = [{ isCut: false, tail }, 0];
     (async () => {
-      for await (const event of eventsOf(withQuery(path, { tail_bytes: tail, follow: follows }), stop.signal)) {
+      for await (const event of eventsOf(withQuery(path, { tail_bytes: tail }), stop.signal, () => mayGrow.current)) {
         if (event.data) {
           // the first event of a stream shows by its offset whether there is older output
           const end = event.id.split("-")[event.stream === "stdout" ? 1 : 2];
@@ -71,7 +85,7 @@ function useLog(path, tail, follows) {
           streams.add(event.stream);
           if (append(blocks, event, 2 * tail)) state.isCut = true;
         }
-        Object.assign(state, { error: event.error, isComplete: event.isComplete });
+        Object.assign(state, { error: event.error, reason: event.reason });
         timer ||= setTimeout(() => ((timer = 0), stop.signal.aborted || setLog({ ...state, blocks: [...blocks] })), DRAW_MS);
       }
     })();
@@ -87,7 +101,8 @@ function GoneSince({ name }) {
 
 function Log({ path, query, attempt }) {
   const [tail, setTail] = useState(TAIL_BYTES);
-  const { blocks, error, isCut, isComplete, tail: shown } = useLog(path, tail, !query.follow);
+  const isRunning = ["placed", "running"].includes(attempt.outcome);
+  const { blocks, error, isCut, reason, tail: shown } = useLog(path, tail, !query.follow, isRunning);
   const hasOlder = isCut && shown < TAIL_BYTES_MAX;
   const loadOlder = () => hasOlder && setTail(2 * shown);
   const onScroll = ({ target }) => target.scrollTop < 0 && target.scrollHeight + target.scrollTop - target.clientHeight < 40 && loadOlder();
@@ -100,22 +115,24 @@ function Log({ path, query, attempt }) {
     <${Terminal} wraps=${!query.wrap} onScroll=${onScroll}>
       ${isCut && html`<p>${hasOlder ? html`<button class="button" onClick=${loadOlder}>Load older output</button>` : "Download the log to see older output."}</p>`}
       ${blocks.map((block) => html`<${Output} ...${block} wanted=${wanted} />`)}
-      ${!blocks.length && html`<p>${isComplete ? "There is no output." : "No output so far."}</p>`}
+      ${shown && !blocks.length && html`<p>${isRunning ? "No output so far." : capital(reason ?? "no output.")}</p>`}
     <//>`;
 }
 
-const Attempt = ({ one, isChosen, target }) =>
-  html`<li class="card padded" aria-current=${isChosen}>
-    <div class="title"><a data-row href=${target}>Attempt ${one.attempt}</a><${State} of=${one.outcome} /></div>
-    <${Facts} rows=${[
-      ["Executor", executorLink(one.executor)],
-      ["Started", one.started_at_ms && timeOfDay(one.started_at_ms)],
-      ["Took", one.ended_at_ms && duration(one.duration_ms)],
-      ["CPU, memory", one.cpu_s !== null && `${duration(1000 * one.cpu_s)}, ${bytes(one.memory_bytes)}`],
-      ["Exit code", one.exit_code],
-    ]} />
-    ${one.reason && html`<code class="error">${one.reason}</code>`}
-  </li>`;
+function Attempts({ attempts, chosen }) {
+  const link = (one) => html`<a data-row href=${here({ group: one.group, task: chosen.index, attempt: one.attempt })} aria-current=${one.attempt === chosen.attempt}>Attempt ${one.attempt}</a>`;
+  const measured = (one, text) => (one.ended_at_ms ? text : "–");
+  const columns = [
+    ["Attempt", "w2", link],
+    ["Outcome", "w3", (one) => html`<${State} of=${one.outcome} />`],
+    ["Executor", "w2 wide", (one) => executorLink(one.executor)],
+    ["Started", "w2 number muted wide", (one) => html`<${Time} ms=${one.started_at_ms} />`],
+    ["Took", "w2 number wide", (one) => measured(one, duration(one.duration_ms))],
+    ["CPU, memory", "w4 number wide", (one) => measured(one, one.cpu_s === null ? "unknown" : `${duration(1000 * one.cpu_s)}, ${bytes(one.memory_bytes)}`)],
+    ["End", "wrap", (one) => html`<code>${one.reason || (one.exit_code !== null && `exit code ${one.exit_code}`)}</code>`],
+  ];
+  return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;
+}
 
 function Task({ job, group, index, query }) {
   const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), { topics: [`grid:${job.id}/${group.name}`] });
@@ -127,7 +144,7 @@ function Task({ job, group, index, query }) {
     const path = withQuery(pathOf("jobs", job.id, "logs"), { group: group.name, task: index, attempt: attempt.attempt, stream: query.stream });
     const shown = attempts.filter((one, at) => one === attempt || at >= attempts.length - ATTEMPTS_MAX);
     return html`${task.item && html`<p class="muted">Item <code>${task.item}</code></p>`}
-      <ul class="cards">${shown.map((one) => html`<${Attempt} one=${one} isChosen=${one === attempt} target=${here({ group: group.name, task: index, attempt: one.attempt })} />`)}</ul>
+      ${shown.length > 0 && html`<${Attempts} attempts=${shown} chosen=${{ index, attempt: attempt.attempt }} />`}
       <${Note}>${Object.keys(missing).length > 0 && `Measurements are missing: ${Object.values(missing).slice(0, 3).join("; ")}.`}<//>
       <div class="toolbar">
         <${Chips} name="stream" label="Stream" options=${[["", "Both"], ["stdout", "stdout"], ["stderr", "stderr"]]} />

@@ -4,7 +4,7 @@ import { pathOf, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Empty, Heading, Note, Table, countsOf, loaded } from "../ui.js";
+import { Command, Copy, Empty, Heading, Note, Table, countsOf, loaded } from "../ui.js";
 import { JobActions, merged } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
@@ -26,13 +26,22 @@ function Events({ job, query }) {
     <${Table} label="Events" columns=${columns} rows=${page.events} /><${Pager} next=${page.next_page_token} />`);
 }
 
+/** A limit of 0 means that there is none. */
+function withoutEmpty(value) {
+  if (Array.isArray(value)) return value.map(withoutEmpty);
+  if (!value || typeof value !== "object") return value;
+  const isEmpty = (key, one) => (one === 0 ? /_ms$|_bytes$|^max_|^open_files$|^nice$/.test(key) : !one || JSON.stringify(one).match(/^(\[]|{})$/));
+  const entries = Object.entries(value).map(([key, one]) => [key, withoutEmpty(one)]);
+  return Object.fromEntries(entries.filter(([key, one]) => !isEmpty(key, one)));
+}
+
 function Spec({ job }) {
   const answer = useData(withQuery(pathOf("jobs", job.id), { include_config: true }), { everyMs: 10000 });
   return loaded(answer, ({ spec, config }) => {
     const decoded = config && JSON.parse(new TextDecoder().decode(Uint8Array.from(atob(config), (one) => one.charCodeAt(0))));
-    const text = JSON.stringify({ ...(config && { config: decoded }), ...spec }, null, 2);
+    const text = JSON.stringify({ ...(config && { config: decoded }), ...withoutEmpty(spec) }, null, 2);
     const parts = text.split(/^( *"[^"\n]*":)/m).map((part, at) => (at % 2 ? html`<span class="muted">${part}</span>` : part));
-    return html`<p class="muted">Items are left out. Environment variables and passwords are masked.</p>
+    return html`<p class="muted">Items and empty values are left out. Environment variables and passwords are masked. <${Copy} text=${text} name="the spec" /></p>
       <pre class="card padded">${parts}</pre>`;
   });
 }
@@ -50,19 +59,23 @@ const TABS = [
 function Body({ job, query }) {
   const current = TABS.find((one) => one.tab === query.tab) ?? TABS[0];
   const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
+  const groups = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
+  const work = groups.length === 1 && (groups[0].work.argv?.join(" ") ?? groups[0].work.function);
   const counts = countsOf(job);
   return html`<p class="byline">
-      <span>${job.type}</span><span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
+      ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
+      <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
       <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
       ${Object.entries(job.labels).map((pair) => html`<a class="tag" href=${href("jobs", "", { label: pair.join("=") })}>${pair.join("=")}</a>`)}
     </p>
+    <${Note}>${job.type === "pool" && "In a pool, exceptions go to the caller. A call that has raised one counts as succeeded here."}<//>
     <nav class="tabs" aria-label="Job">
       ${TABS.map((one) => html`<a href=${href("jobs", job.id, { tab: one.tab })} aria-current=${one === current && "page"}>
         ${capital(one.tab || "overview")}${counts[one.count] > 0 && html` <span>${number(counts[one.count])}</span>`}
       </a>`)}
       ${current.command && html`<${Command} text="tiflow job ${current.command} ${job.id}" />`}
     </nav>
-    <${current.view} job=${job} query=${query} />`;
+    <${current.view} job=${job} query=${query} specs=${groups} />`;
 }
 
 export default function Job({ name, query }) {

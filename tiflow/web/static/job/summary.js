@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
-import { here, href, taskHref, withQuery } from "../route.js";
+import { here, href, taskHref } from "../route.js";
 import { Icon, Name, Note, Progress, Section, Stat, State, Table, Took, countsOf, isLongRunning, loaded, shortReason } from "../ui.js";
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
@@ -13,8 +13,7 @@ import { TimeSpent } from "./timeline.js";
 const stateOf = (group) => ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
 
 /** The groups in columns: each comes after those that it waits for. */
-function Groups({ job, chosen }) {
-  const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
+function Groups({ job, chosen, specs }) {
   const after = new Map(specs.map((spec) => [spec.name, spec.after.map((one) => one.group)]));
   const depths = new Map();
   const depthOf = (name) => depths.get(name) ?? depths.set(name, Math.max(-1, ...(after.get(name) ?? []).map(depthOf)) + 1).get(name);
@@ -34,7 +33,7 @@ function Explanation({ job, group }) {
   return loaded(answer, ({ groups }) => {
     const one = groups.find((each) => each.group === group?.name) ?? groups[0];
     const columns = [
-      ["An executor needs", "wrap", (filter) => html`<${State} of=${filter.removes && !filter.leaves ? "failed" : "succeeded"}>${filter.wants}<//>`],
+      ["An executor needs", "wrap", (filter) => html`<${State} of=${filter.removes && !filter.leaves ? "failed" : "succeeded"}>${filter.name === "connected" ? "to be connected and healthy" : filter.wants}<//>`],
       ["Excluded", "w2 number", (filter) => number(filter.removes)],
       ["Left", "w2 number", (filter) => number(filter.leaves)],
     ];
@@ -60,10 +59,10 @@ function Members({ job }) {
     ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],
   ];
   if (!job.members) return html`<${Note}>Unknown: only a leader knows the members.<//>`;
-  return paged(job.members, (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`);
+  return paged(job.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })), (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`);
 }
 
-export function Summary({ job, query }) {
+export function Summary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
   const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
@@ -71,7 +70,7 @@ export function Summary({ job, query }) {
   const why = job.waiting ? html`<${Explanation} job=${job} group=${group} />` : html`<${Note}>Unknown: only a leader knows it.<//>`;
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
   return html`${job.error && (!counts.failed || counts.canceled > 0) && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
-    <dl class="card stats">
+    <dl class="card stats compact">
       <${Stat} label="Succeeded" value=${number(counts.succeeded)}>of ${plural(counts.total, hasMembers ? "member" : "task")}<//>
       <${Stat} label="Failed" value=${html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`}>${percent(counts.failed, counts.total)}<//>
       <${Stat} label="Placed or running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>
@@ -82,9 +81,9 @@ export function Summary({ job, query }) {
     ${counts.failed > 0 && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
     ${!hasMembers && job.type !== "pool" && group && html`<${Section} title="Tasks" aside=${html`<a href=${href("jobs", job.id, { tab: "tasks", group: group.name })}>As a table</a>`}>
-      ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} />`}
+      ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} specs=${specs} />`}
       <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
     <//>`}
-    ${job.started_at_ms && !hasMembers && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
+    ${job.started_at_ms && !hasMembers && job.type !== "pool" && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }

@@ -7,7 +7,7 @@ import { absolute, bytes, capital, duration, number, plural } from "../format.js
 import { href, taskHref, withQuery } from "../route.js";
 import { Output, Terminal } from "../terminal.js";
 import { Command, Empty, Heading, Icon, Name, Stat, State, Table, Time, loaded } from "../ui.js";
-import { labelsOf, stateOf, troubleOf, usedSlots } from "./executors.js";
+import { labelsOf, stateOf, usedSlots } from "./executors.js";
 
 const amount = (resource, value) => (resource === "memory" ? bytes(value) : number(resource === "cpu" ? value / 1000 : value));
 
@@ -16,6 +16,7 @@ const drain = ({ name, running }) =>
     title: `Drain ${name}?`,
     text: `It gets no new tasks, even after a restart. It has ${plural(running, "task")}. Tasks run to their end, or are stopped at the deadline and start elsewhere.`,
     verb: "Drain executor",
+    stops: ({ seconds }) => (seconds ? running : 0),
     fields: [{ label: "Deadline in seconds (optional)", name: "seconds", type: "number", min: 0 }],
     run: ({ seconds }) => send("POST", pathOf("executors", name, "drain"), { deadline_ms: seconds ? 1000 * seconds : null }).then(() => `Draining ${name}`),
   });
@@ -48,7 +49,7 @@ const Log = ({ name }) =>
 function Details({ one, query }) {
   const isGone = one.state === "gone";
   const gone = isGone && `Gone since ${absolute(one.gone_at_ms)}${one.failure && `: ${one.failure}`}. Its logs can be read when it is started again.`;
-  const trouble = gone || troubleOf(one) || (one.drain_left_ms > 0 && `Running tasks are moved in ${duration(one.drain_left_ms)}.`);
+  const trouble = gone || one.trouble || (one.drain_left_ms > 0 && `Running tasks are moved in ${duration(one.drain_left_ms)}.`);
   return html`<p class="byline">
       <span>${one.address}</span><span>version ${one.version}</span><span>registered ${absolute(one.registered_at_ms)}</span>
       ${labelsOf(one).map((label) => html`<a class="tag" href=${href("executors", "", { q: label })}>${label}</a>`)}

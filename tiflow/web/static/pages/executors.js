@@ -2,23 +2,18 @@
 import { html } from "../vendor/preact.js";
 import { get, overview, useData } from "../api.js";
 import { Chips, Field, Select, paged } from "../controls.js";
-import { capital, duration, number, plural } from "../format.js";
+import { capital, number, plural } from "../format.js";
 import { href, withQuery } from "../route.js";
 import { Bar, Empty, Heading, Name, Note, State, Table, loaded, toneOf } from "../ui.js";
 import { NoExecutors } from "./overview.js";
 
 const PATH = "executors?page_size=1000";
+const SQUARES_FROM = 8; // fewer executors are easier to read in the table
 const ORDER = ["unhealthy", "draining", "alive", "drained", "gone"];
 const LETTERS = { unhealthy: "!", draining: "D", drained: "D", gone: "×" };
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
-export function troubleOf(one) {
-  if (one.state === "gone") return "";
-  const excluded = one.excluded_ms > 0 && `gets no tasks for ${duration(one.excluded_ms)}: ${one.failure}`;
-  return one.unhealthy || one.stuck || excluded || (one.connected === false ? "has no session with the leader" : "");
-}
-
-export const stateOf = (one) => (troubleOf(one) && one.state === "alive" ? "unhealthy" : one.state);
+export const stateOf = (one) => (one.trouble && one.state === "alive" ? "unhealthy" : one.state);
 export const usedSlots = (one) => Math.min(one.slots, one.running);
 export const labelsOf = (one) => Object.entries(one.labels).filter(([key]) => !key.startsWith("job-type.")).map((pair) => pair.join("="));
 
@@ -71,7 +66,7 @@ function List({ all, query, masters }) {
   const found = all.filter((one) => !query.q || [one.name, ...labelsOf(one)].some((text) => text.includes(query.q)));
   const shown = found.filter((one) => !query.state || stateOf(one) === query.state);
   const chips = ["alive", "unhealthy", "draining", "drained", "gone"].map((state) => [state, capital(state), found.filter((one) => stateOf(one) === state).length]);
-  const details = (one) => troubleOf(one) || (one.state === "gone" && one.failure) || labelsOf(one).join(" ");
+  const details = (one) => (one.state === "gone" ? one.failure : one.trouble) || labelsOf(one).join(" ");
   const columns = [
     ["Executor", "", (one) => html`<${Name} href=${href("executors", one.name)} text=${one.name} />`],
     ["State", "w3", (one) => html`<${State} of=${stateOf(one)} />`],
@@ -87,7 +82,7 @@ function List({ all, query, masters }) {
     </div>
     <${Note}>${masters.length > 0 && !version && "Without a leader, it is unknown which executors are connected and healthy."}<//>
     ${shown.length
-      ? html`<${Squares} executors=${shown} fill=${query.fill} />
+      ? html`${all.length >= SQUARES_FROM && html`<${Squares} executors=${shown} fill=${query.fill} />`}
         ${paged(shown.toSorted(SORTS.get(query.sort) ?? SORTS.get("")), (rows) => html`<${Table} label="Executors" columns=${columns} rows=${rows} id=${(one) => one.name} />`)}`
       : html`<${Empty} title="No executor matches"><a href="#/executors">Clear the filters</a><//>`}`;
 }

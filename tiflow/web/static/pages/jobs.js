@@ -3,7 +3,7 @@ import { html } from "../vendor/preact.js";
 import { get, useData } from "../api.js";
 import { Chips, Field, Pager, Select, unseen } from "../controls.js";
 import { absolute, capital, now, number, plural, sum } from "../format.js";
-import { Orders, merged } from "../job/actions.js";
+import { Orders, merged, noSelection } from "../job/actions.js";
 import { countIn, here, setQuery, withQuery } from "../route.js";
 import { Empty, Heading, Note, Table, countsOf, loaded, shortReason } from "../ui.js";
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
@@ -51,7 +51,8 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until 
 
 function Filters({ query, list }) {
   const projects = useData("projects").data?.projects ?? [];
-  const count = (states) => list && sum(states, (state) => list.counts[state]);
+  const isFiltered = ["q", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
+  const count = (states) => (list && !isFiltered ? sum(states, (state) => list.counts[state]) : null); // counts are of all jobs
   const chips = [["", [...STATES.values()].flat()], ...STATES].map(([key, states]) => [key, capital(key || "all"), count(states)]);
   const types = new Set(["command", "python", "pool", ...(list?.jobs ?? []).map((job) => job.type)]);
   const minuteMs = now.peek() - (now.peek() % 60000);
@@ -64,7 +65,7 @@ function Filters({ query, list }) {
       <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects.map((one) => [one.name])]} />
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
       <${Select} name="since" label="Submitted" options=${[["", "Any time"], ...times]} />
-      ${query.schedule && html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${query.schedule} ×</a>`}
+      ${query.schedule && html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${query.schedule.slice(0, 24)} ×</a>`}
     </div>`;
 }
 
@@ -85,7 +86,7 @@ function List({ query, list }) {
     [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])],
     ...JOB_COLUMNS.slice(0, 3),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
-    ["Waits for", "w5 muted wide", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
+    ["Waits for", "w5 muted wide wrap small", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
     ...JOB_COLUMNS.slice(3),
   ];
   return html`<${Note}>${capital(list.warning)}<//>
@@ -96,7 +97,7 @@ function List({ query, list }) {
     ${(selected.length > 0 || query.until) && html`<div class="selection">
       <b>${selected.length} selected</b>${query.until && html`<span class="muted">New jobs are hidden</span>`}
       <${Orders} jobs=${selected} isList />
-      <a class="button" href=${here({ selected: "", ...(query.until && { until: "", page: "" }) })}>Clear</a>
+      <a class="button" href=${here(noSelection(query))}>Clear</a>
     </div>`}`;
 }
 

@@ -36,7 +36,7 @@ function Master({ one, leader }) {
     ["Disk", html`<span class=${one.disk === "ok" ? "" : "error"}>${one.disk !== "ok" && `${one.disk}: `}${bytes(one.disk_free_bytes)} free</span>`],
     ["Version", one.version],
   ];
-  const trouble = one.error || one.differs || (one.learner ? "it has lost its data, and votes again when it has caught up" : "");
+  const trouble = (one.error.match(/connection refused|deadline exceeded|no route to host/i)?.[0] ?? one.error) || one.differs || (one.learner ? "it has lost its data, and votes again when it has caught up" : "");
   return html`<li class="card padded" aria-current=${one === leader}>
     <div class="title"><span class="name"><h2>${one.name}</h2><${Copy} text=${one.name} /></span><${State} of=${one.error || one.leader ? one.role : "degraded"}>${capital(one.role)}<//></div>
     <${Facts} rows=${one.error ? [facts[0], contact] : facts} />

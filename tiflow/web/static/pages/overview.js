@@ -7,14 +7,20 @@ import { Bar, Empty, Heading, Icon, Name, Note, Progress, Section, Stat, State, 
 
 function Problem({ kind, name, state, reason, at_ms }) {
   const hasErrors = state.startsWith("fail");
-  const error = useData(hasErrors && pathOf("jobs", name, "errors")).data?.errors[0];
+  const error = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {}).data?.errors[0];
   const target = href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
-    <p>${kind === "executor" && "Executor: "}${shortReason(reason)}${error && !reason.includes(error.example) && html`: <code>${error.message}</code>`}</p>
+    <p>${kind === "executor" && "Executor: "}${state === "waiting" && !reason.startsWith("main:") && `${reason.split(":")[0]}: `}${shortReason(reason)}${error && !reason.includes(error.example) && html`; ${number(error.count)} × <code title=${error.example}>${error.message}</code>`}</p>
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
     <a href=${target}>${hasErrors ? "Errors" : kind === "job" ? "Explain" : "Inspect"}<${Icon} name="next" /></a>
   </li>`;
+}
+
+/** A link to all that have a problem of this state. */
+function More({ state }) {
+  const page = state === "gone" || state === "unhealthy" ? "executors" : "jobs";
+  return html` <a class="tag" href=${href(page, "", { state: state === "failing" ? "running" : state })}>More ${state} ${page}</a>`;
 }
 
 function Chart({ from_ms, period_ms, succeeded, failed }) {
@@ -24,7 +30,7 @@ function Chart({ from_ms, period_ms, succeeded, failed }) {
   return html`<div class="chart" role="img" aria-label="${summary} in the last 15 minutes">
     <div>
       ${succeeded.map((count, at) => html`<span class=${count === null ? "unknown" : ""} title="${timeOfDay(from_ms + at * period_ms)}: ${number(count)} succeeded, ${number(failed[at])} failed">
-        ${part("bad", failed[at])}${part("run", count)}
+        ${part("bad", failed[at])}${part("ok", count)}
       </span>`)}
     </div>
     <p><span>15 min ago</span><span>${summary}</span><span>now</span></p>
@@ -39,7 +45,7 @@ function Work({ throughput, now_ms, tasks_waiting, jobs }) {
     <dl class="stats">
       <${Stat} label="Tasks per second" value=${number(recent && (1000 * recent) / (period_ms + (now_ms % period_ms)))}>${plural(jobs.Running ?? 0, "job")} running<//>
       <${Stat} label="Tasks waiting" value=${number(tasks_waiting)}>${plural(jobs.Created ?? 0, "job")} not started<//>
-      <${Stat} label="Wait, p95" value=${ended || wait_p95_ms !== null ? duration(wait_p95_ms) : "–"}>from ready to placed<//>
+      <${Stat} label="Wait, p95" value=${ended || wait_p95_ms !== null ? duration(wait_p95_ms) : "–"}>under this leader<//>
       <${Stat} label="Attempts failed" value=${ended ? percent(sum(failed), ended) : "–"}>${number(sum(failed))} of ${number(ended)}<//>
     </dl>
     <${Chart} ...${throughput} />
@@ -50,7 +56,7 @@ function Capacity({ slots, executors, raft: { masters } }) {
   const total = sum(Object.values(slots));
   const leader = masters.find((one) => one.is_leader);
   const others = Object.entries(executors).filter(([state, count]) => count && state !== "alive");
-  const lag = Math.max(0, ...(leader?.peers ?? []).map((peer) => peer.lag));
+  const lag = Math.max(0, ...(leader?.peers ?? []).filter((peer) => peer.connected).map((peer) => peer.lag));
   return html`<dl class="card stats capacity">
     <${Stat} label="Slots in use" value="${number(slots.used)} of ${number(total)}"><${Bar} parts=${{ run: slots.used, off: slots.drained }} total=${total} /><//>
     <${Stat} label="Executors" value=${html`<a href="#/executors">${number(executors.alive)} alive</a>`}>
@@ -64,15 +70,16 @@ function Capacity({ slots, executors, raft: { masters } }) {
 
 export const JOB_COLUMNS = [
   ["Job", "", (job) => html`<${Name} href=${href("jobs", job.id)} text=${job.id} />`],
-  ["State", "w3", (job) => html`<${State} of=${job.state} />`],
-  ["Progress", "w4 progress", (job) => (isLongRunning(job) ? html`<span class="muted">${countsOf(job).running} running</span>` : html`<${Progress} of=${countsOf(job)} />`)],
+  ["State", "w3 shape", (job) => html`<${State} of=${job.state} />`],
+  ["Progress", "w4 progress", (job) => (isLongRunning(job) || job.type === "pool" ? html`<span class="muted">${countsOf(job).running} running</span>` : html`<${Progress} of=${countsOf(job)} />`)],
   ["Submitted", "w2 number muted wide", (job) => html`<${Time} ms=${job.submitted_at_ms} />`],
   ["Took", "w2 number muted wide", (job) => html`<${Took} job=${job} />`],
 ];
 
 export const NoJobs = () =>
   html`<${Empty} title="Run your first job" command=${`curl ${new URL("api/v1/jobs", location.href)} --json '{"argv": ["sleep", "1"], "count": 50}'`}>
-    Paste this into a terminal and watch this page, or use <code>tiflow job run FILE</code>.
+    Paste this into a terminal and watch this page, or use <code>tiflow job run FILE</code>.<br />
+    A pool of the Python client is listed only while it is open.
   <//>`;
 
 export const NoExecutors = ({ masters }) =>
@@ -89,7 +96,7 @@ export default function Overview() {
   return html`<${Heading} title="Overview" command="tiflow cluster status" />
     ${loaded(overview.state.value, (data) => html`
       ${!data.executors.alive && html`<${NoExecutors} masters=${data.raft.masters} />`}
-      ${data.newest_jobs.length || data.problems.length ? html`<${Section} title="Needs you">
+      ${data.newest_jobs.length || data.problems.length ? html`<${Section} title="Needs you" aside=${data.more.map((state) => html`<${More} state=${state} />`)}>
         ${data.problems.length
           ? html`<ul class="card problems">${data.problems.map((one) => html`<${Problem} key="${one.state}/${one.name}/${one.at_ms}" ...${one} />`)}</ul>`
           : !data.warning && html`<p class="card padded"><${State} of="healthy">No job or executor needs attention.<//></p>`}

@@ -32,7 +32,7 @@ function Ticks({ name, next_at_ms }) {
   return html`<div class="ticks" role="img" aria-label="${hasMore ? "At least " : ""}${plural(times.length, "run")} in the next 24 hours">
     <div>
       ${times.map((ms) => html`<i style=${at(ms)} title=${absolute(ms)} />`)}
-      ${hasMore && html`<span class="unknown" style=${at(times.at(-1))} title="Only the next ${TIMES_MAX} runs are shown" />`}
+      ${hasMore && html`<span style=${at(times.at(-1))}>and more</span>`}
     </div>
     <p><span>now</span><span>+12 h</span><span>+24 h</span></p>
   </div>`;
