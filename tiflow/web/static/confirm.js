@@ -16,7 +16,7 @@ export function Modal({ label, children, ...attributes }) {
   return html`<dialog ref=${element} aria-label=${label} closedby="any" onCancel=${onCancel} ...${attributes}>${children}</dialog>`;
 }
 
-function Confirm({ title, text, verb, isDangerous, stops = () => 0, fields = [], run, requestKey }) {
+function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requestKey }) {
   const [{ isBusy, error }, setState] = useState({});
   const [values, setValues] = useState({});
   const submit = async (event) => {
@@ -32,7 +32,7 @@ function Confirm({ title, text, verb, isDangerous, stops = () => 0, fields = [],
       else toast.value = `${verb} has failed: ${message}`;
     }
   };
-  const count = stops(values);
+  const count = stops?.(values) ?? 0;
   const typed = { label: `Type ${count}, the number of running tasks`, pattern: `${count}`, required: true, inputmode: "numeric" };
   const onInput = (event) => setValues(Object.fromEntries(new FormData(event.currentTarget)));
   const ignoreHeldKey = (event) => event.repeat && event.key === "Enter" && event.preventDefault();

@@ -50,7 +50,7 @@ function Operation({ method, path, summary, parameters, requestBody, responses, 
 
 export default function Api({ query }) {
   const [answer, setAnswer] = useState({});
-  useEffect(() => void request("openapi.json").then((response) => response.json()).then((data) => setAnswer({ data }), (error) => setAnswer({ error })), []);
+  useEffect(() => void request("openapi.json").then((response) => response.json()).then((data) => setAnswer({ data, readAtMs: Date.now() }), (error) => setAnswer({ error })), []);
   return html`<${Heading} title="REST API"><${Field} name="q" label="Filter routes" /><a class="button" href="openapi.json">openapi.json</a><//>
     ${loaded(answer, ({ paths, components }) => {
       const all = Object.entries(paths).flatMap(([path, methods]) => Object.entries(methods).map(([method, one]) => ({ ...one, path, method: method.toUpperCase() })));
