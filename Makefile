@@ -38,8 +38,17 @@ check: dev-setup  ## Check style, formatting, types and import directions
 	$(PY) -m mypy
 	.venv/bin/lint-imports
 
+# Templates are not formatted: in htm, a line break next to a tag or a value removes a space.
+PRETTIER = npx --yes prettier@3.6.2 --print-width 118 --embedded-language-formatting off \
+	'tiflow/web/static/**/*.{js,css}' '!tiflow/web/static/vendor/**'
+
+.PHONY: web-fmt
+web-fmt:  ## Format the JavaScript and CSS of the dashboard (npm)
+	$(PRETTIER) --write --list-different
+
 .PHONY: web-check
-web-check:  ## Check the names and types in the JavaScript of the dashboard (npm)
+web-check:  ## Check the formatting, names and types of the dashboard (npm)
+	$(PRETTIER) --check
 	npx --yes --package typescript@5.9.3 tsc --project tests/dashboard/tsconfig.json
 
 .PHONY: fmt

@@ -13,3 +13,15 @@ def test_the_libraries_are_as_they_were_downloaded():
 
 def test_all_pages_together_are_small():
     assert sum(len(gzip.compress(file.read_bytes())) for file in DIRECTORY.rglob("*.js")) < 120_000
+
+
+def test_lines_are_short():
+    """Prettier does not break templates, strings or comments."""
+    too_long = [
+        f"{file.relative_to(DIRECTORY)}:{number}"
+        for file in DIRECTORY.rglob("*")
+        if file.suffix in (".js", ".css") and file.parent.name != "vendor"
+        for number, line in enumerate(file.read_text(encoding="utf-8").splitlines(), 1)
+        if len(line) > 118
+    ]
+    assert too_long == []

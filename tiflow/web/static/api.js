@@ -10,7 +10,8 @@ const BURST = 4; // reloads that may follow each other without a pause
 const PAUSE_FACTOR = 20; // after these, a view uses at most 5 % of the time of a master
 
 /** Masters decode a slash before they choose the route, so it is replaced by a sign that no name has. */
-export const pathOf = (kind, name, rest = "") => `${kind}/${encodeURIComponent(name.replace(/\/|^\.+$/g, "?"))}${rest && `/${rest}`}`;
+export const pathOf = (kind, name, rest = "") =>
+  `${kind}/${encodeURIComponent(name.replace(/\/|^\.+$/g, "?"))}${rest && `/${rest}`}`;
 export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "available" });
 
 /** Throws an Error with `status`, which is 0 if no master has answered. */
@@ -23,6 +24,9 @@ export async function request(url, options = {}) {
   throw Object.assign(new Error(message ?? silence), { status: body?.code ? response.status : 0 });
 }
 
+/** Whether a request would fail in the same way if it were repeated. */
+export const isFinal = (error) => error.status >= 400 && error.status < 429;
+
 export const get = async (path) => (await request(urlOf(path))).json();
 
 const sources = new Set();
@@ -32,13 +36,16 @@ export async function send(method, path, body = {}, key = "") {
   const headers = { "content-type": "application/json", "idempotency-key": key };
   const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(5 * TIMEOUT_MS) };
   const answer = await (await request(`api/v1/${path}`, options)).json();
-  if (method !== "DELETE") for (const source of sources) if (source.topics.length) source.loadIn(0);
+  if (method !== "DELETE") {
+    for (const source of sources) if (source.topics.length) source.loadIn(0);
+  }
   return answer;
 }
 
 function topicsOf({ job, deleted_job, grid, revision }) {
   if (job || deleted_job) return ["jobs", `job:${deleted_job ?? job.id}`];
-  return [grid ? `grid:${grid.job}/${grid.group}` : revision ? "revision" : "executors"];
+  if (grid) return [`grid:${grid.job}/${grid.group}`];
+  return [revision ? "revision" : "executors"];
 }
 
 /**
@@ -99,25 +106,32 @@ class Source {
     if (this.again || !isVisible.peek()) return;
     const { read, patch, everyMs = Infinity, pauseMs = 1000 } = this.options;
     const beganMs = performance.now();
-    [this.missed, this.needed] = [[], this.topics.length && cursor];
+    this.missed = [];
+    this.needed = this.topics.length ? cursor : 0;
     try {
       const response = await request(urlOf(this.path));
       const header = (name) => decodeURIComponent(response.headers.get(`tiflow-${name}`));
       let data = await (read ? read(response) : response.json());
-      this.revision = +header("revision");
+      this.revision = Number(header("revision"));
       for (const one of this.missed) if (one.revision > this.revision) data = patch(data, one.changes);
-      this.set({ data, error: null, readAtMs: Date.now(), leader: header("leader"), contactMs: header("contact-ms") });
+      this.set({
+        data,
+        error: null,
+        readAtMs: Date.now(),
+        leader: header("leader"),
+        contactMs: header("contact-ms"),
+      });
       this.again ||= this.revision < this.needed;
     } catch (error) {
-      const isFinal = error.status >= 400 && error.status < 429;
-      this.set(isFinal ? { error, data: undefined } : { error });
-      if (!isFinal) this.loadIn(1000);
+      this.set(isFinal(error) ? { error, data: undefined } : { error });
+      if (!isFinal(error)) this.loadIn(1000);
     }
     this.missed = null;
     const waitMs = Math.max(pauseMs, Math.min(POLL_MS, PAUSE_FACTOR * (performance.now() - beganMs)));
     this.allowedMs = Math.min(beganMs, Math.max(this.allowedMs, beganMs - BURST * waitMs)) + waitMs;
     if (this.again) this.loadIn();
-    this.loadIn(this.topics.length && isLive.peek() === false ? Math.min(everyMs, POLL_MS) : everyMs);
+    const mustPoll = this.topics.length > 0 && isLive.peek() === false;
+    this.loadIn(mustPoll ? Math.min(everyMs, POLL_MS) : everyMs);
   }
 
   receive({ type, body, revision }) {
@@ -155,6 +169,10 @@ export function useData(path, options = {}) {
 /** The overview, from which each page shows the health of the cluster. */
 export const overview = new Source("overview", {
   everyMs: 3000,
-  read: (response) => response.json().then((data) => (setClock(data.now_ms), data)),
+  async read(response) {
+    const data = await response.json();
+    setClock(data.now_ms);
+    return data;
+  },
 });
 overview.start();

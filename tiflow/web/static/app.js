@@ -7,105 +7,198 @@ import { href, route } from "./route.js";
 import { Empty, Icon, Loading, State, dialog, toast, toneOf } from "./ui.js";
 
 const PAGES = ["overview", "jobs", "executors", "masters", "schedules", "projects"];
-const DETAILS = new Map([["jobs", "job/page"], ["executors", "pages/executor"]]);
+const DETAILS = new Map([
+  ["jobs", "job/page"],
+  ["executors", "pages/executor"],
+]);
 const CLUSTER = document.documentElement.dataset.cluster;
-const EFFECT = "Executors stop their tasks within seconds, unless a hold is set, and run them again later. No job is lost.";
+const OUTAGE_EFFECT =
+  "Executors stop their tasks within seconds, unless a hold is set, and run them again later. No job is lost.";
 const OLD_MS = 5000;
+const TOAST_MS = 6000;
+
+const pageHref = (page) => href(page === "overview" ? "" : page);
+const NotLoaded = () => html`<${Empty} title="This page could not be loaded">Reload it when a master answers.<//>`;
+const NoSuchPage = () => html`<${Empty} title="There is no such page"><a href="#/">Go to the overview</a><//>`;
 
 const moduleName = computed(() => {
   const { page, name } = route.value;
-  return (name && DETAILS.get(page)) || ([...PAGES, "api"].includes(page) ? `pages/${page}` : "");
-});
-const views = signal({});
-effect(() => {
-  const name = moduleName.value;
-  const add = (view) => (views.value = { ...views.peek(), [name]: view });
-  const failed = () => html`<${Empty} title="This page could not be loaded">Reload it when a master answers.<//>`;
-  if (name) import(`./${name}.js`).then((module) => add(module.default), () => add(failed));
-  else add(() => html`<${Empty} title="There is no such page"><a href="#/">Go to the overview</a><//>`);
+  if (name && DETAILS.has(page)) return DETAILS.get(page);
+  return [...PAGES, "api"].includes(page) ? `pages/${page}` : "";
 });
 
-/** What is wrong with the cluster or with this view of it, the worst first: [state, title, text]. */
+/** The components of the pages that have been loaded, by the name of their module. */
+const views = signal({ "": NoSuchPage });
+effect(() => {
+  const name = moduleName.value;
+  if (!name) return;
+  const add = (view) => (views.value = { ...views.peek(), [name]: view });
+  import(`./${name}.js`).then(
+    (module) => add(module.default),
+    () => add(NotLoaded),
+  );
+});
+
+/** @typedef {{state: string, title: string, text: string}} Trouble */
+
+/** @returns {Trouble} */
+const degraded = (title, text) => ({ state: "degraded", title, text });
+
+/** `contactMs` is the time since the master's last contact with a leader: a header that is empty if unknown. */
+function describeAge(readAtMs, contactMs, nowMs) {
+  if (!contactMs) return "The age of this data is unknown.";
+  const ageMs = Date.now() - readAtMs + Number(contactMs);
+  return `This page shows the state of ${timeOfDay(nowMs - ageMs + 500)}, ${duration(ageMs, true)} ago.`;
+}
+
+/** A master that listens on all interfaces is reached at the host of its Raft address. */
+function httpAddressOf(master) {
+  const host = master.address.replace(/:\d+$/, "");
+  return master.http_address.replace(/^(0\.0\.0\.0|\[::\])/, host);
+}
+
+function connectionTrouble(error, masters, age) {
+  const others = masters.map(httpAddressOf).filter((address) => address && address !== location.host);
+  const advice = others.length ? ` Try another master: ${others.join(", ")}.` : "";
+  return { state: "unknown", title: capital(error?.message ?? "the master does not answer"), text: age + advice };
+}
+
+function describeSilence(master, masters) {
+  const peers = masters.flatMap((one) => one.peers);
+  const silentMs = peers.find((peer) => [master.name, master.address].includes(peer.name))?.last_contact_ms;
+  if (silentMs) return `Its last contact was ${duration(silentMs, true)} ago. `;
+  const election = masters.find((one) => one.is_leader)?.leaders.at(-1);
+  if (!election) return "";
+  const [, , electedAtMs] = election;
+  return `It has been silent since ${timeOfDay(electedAtMs)} or earlier. `;
+}
+
+function* masterTroubles(masters) {
+  for (const master of masters) {
+    if (master.error) {
+      const text = `${describeSilence(master, masters)}Work continues. Start it again before another one fails.`;
+      yield degraded(`Master ${master.name} does not answer`, text);
+    } else if (master.disk !== "ok") {
+      const advice = `Free up to ${bytes(master.disk_reserve_bytes)} or more.`;
+      const text = `${bytes(master.disk_free_bytes)} are free. ${advice}`;
+      yield degraded(`The disk of ${master.name} is nearly full`, text);
+    }
+  }
+}
+
+function* raftTroubles({ trouble, masters }, leader, age) {
+  const [title, ...details] = trouble.split(": ");
+  if (title) {
+    const consequence = leader ? "" : `${OUTAGE_EFFECT} ${age}`;
+    yield { state: "down", title: capital(title), text: `${capital(details.join(": "))}. ${consequence}` };
+    return;
+  }
+  if (!leader) yield degraded("This master has no contact with the leader", age);
+  yield* masterTroubles(masters);
+}
+
+function* databaseTroubles({ state, error, backup_error }) {
+  if (state === "unavailable") {
+    const text = `Work continues, but archived jobs and checkpoints cannot be read. Check the database: ${error}`;
+    yield degraded("The database does not answer", text);
+  }
+  if (backup_error) yield degraded("The last backup has failed", backup_error);
+}
+
+/** Each {@link Trouble} of the cluster or of this view of it, the worst first. Checked with each tick of `now`. */
 const troubles = computed(() => {
   const { data, error, readAtMs, leader, contactMs } = overview.state.value;
-  const ageMs = Date.now() - readAtMs + +contactMs;
-  const since = now.value - ageMs;
-  const old = contactMs ? `This page shows the state of ${timeOfDay(since + 500)}, ${duration(ageMs, true)} ago.` : "The age of this data is unknown.";
-  if (error || Date.now() - readAtMs > OLD_MS) {
-    const others = data?.raft.masters.map((one) => one.http_address.replace(/^(0\.0\.0\.0|\[::\])/, one.address.replace(/:\d+$/, "")));
-    const list = others?.filter((one) => one && one !== location.host).join(", ");
-    return [["unknown", capital(error?.message ?? "the master does not answer"), `${old}${list ? ` Try another master: ${list}.` : ""}`]];
-  }
-  if (!data) return [];
-  const found = [];
-  const [title, ...rest] = data.raft.trouble.split(": ");
-  if (title) found.push(["down", capital(title), `${capital(rest.join(": "))}. ${leader ? "" : `${EFFECT} ${old}`}`]);
-  else if (!leader) found.push(["degraded", "This master has no contact with the leader", old]);
-  const peers = data.raft.masters.flatMap((one) => one.peers);
-  for (const one of title ? [] : data.raft.masters) {
-    const elected = data.raft.masters.find((each) => each.is_leader)?.leaders.at(-1);
-    const silentMs = peers.find((peer) => [one.name, one.address].includes(peer.name))?.last_contact_ms;
-    if (one.error) found.push(["degraded", `Master ${one.name} does not answer`, `${silentMs ? `Its last contact was ${duration(silentMs, true)} ago. ` : elected ? `It has been silent since ${timeOfDay(elected[2])} or earlier. ` : ""}Work continues. Start it again before another one fails.`]);
-    else if (one.disk !== "ok") found.push(["degraded", `The disk of ${one.name} is nearly full`, `${bytes(one.disk_free_bytes)} are free. Free up to ${bytes(one.disk_reserve_bytes)} or more.`]);
-  }
-  const { state, error: reason, backup_error } = data.metadata;
-  if (state === "unavailable") found.push(["degraded", "The database does not answer", `Work continues, but archived jobs and checkpoints cannot be read. Check the database: ${reason}`]);
-  if (backup_error) found.push(["degraded", "The last backup has failed", backup_error]);
-  return found;
+  const age = describeAge(readAtMs, contactMs, now.value);
+  if (error || Date.now() - readAtMs > OLD_MS) return [connectionTrouble(error, data?.raft.masters ?? [], age)];
+  return data ? [...raftTroubles(data.raft, leader, age), ...databaseTroubles(data.metadata)] : [];
 });
-const health = computed(() => troubles.value[0]?.[0] ?? (overview.state.value.data ? "healthy" : "connecting"));
+const health = computed(() => troubles.value[0]?.state ?? (overview.state.value.data ? "healthy" : "connecting"));
 
 effect(() => {
   const { page, name } = route.value;
   const mark = ["healthy", "connecting"].includes(health.value) ? "" : `(${health.value}) `;
   document.title = `${mark}${name || capital(page)} · ${CLUSTER || "tiflow"}`;
 });
-effect(() => void (moduleName.value, scrollTo(0, 0)));
-effect(() => clearTimeout.bind(null, toast.value && setTimeout(() => (toast.value = ""), 6000)));
+moduleName.subscribe(() => scrollTo(0, 0));
+effect(() => {
+  if (!toast.value) return;
+  const timer = setTimeout(() => (toast.value = ""), TOAST_MS);
+  return () => clearTimeout(timer);
+});
 addEventListener("hashchange", () => (dialog.value = null));
 
-const Banners = () =>
-  troubles.value.map(([state, title, text]) => html`<div class="banner ${toneOf(state)}">
-    <${Icon} name=${toneOf(state)} /><p><strong role="alert">${title}</strong>${text}</p>
-  </div>`);
+const Banner = ({ state, title, text }) =>
+  html`<div class="banner ${toneOf(state)}">
+    <${Icon} name=${toneOf(state)} />
+    <p><strong role="alert">${title}</strong>${text}</p>
+  </div>`;
 
-const open = async (name) => (dialog.value = html`<${(await import("./search.js"))[name]} />`);
+const Banners = () => troubles.value.map((trouble) => html`<${Banner} ...${trouble} />`);
 
-function Navigation() {
-  const link = (page, text) =>
-    html`<a href=${href(page === "overview" ? "" : page)} aria-current=${route.value.page === page && "page"}><${Icon} name=${page} />${text}</a>`;
-  return html`<header>
-    <a class="brand" href="#/"><img src="static/icon.svg" alt="" />tiflow <span>${CLUSTER}</span></a>
-    <a class="health" href="#/masters"><${State} of=${health.value} /></a>
-    <button class="find" aria-label="Search" onClick=${() => open("Search")}><${Icon} name="search" /><span>Search</span><kbd>/</kbd></button>
-    <nav aria-label="Pages">${PAGES.map((page) => link(page, capital(page)))}${link("api", "API")}</nav>
-  </header>`;
+/** @param {"Search" | "Keys"} name */
+async function openDialog(name) {
+  const dialogs = await import("./search.js");
+  dialog.value = html`<${dialogs[name]} />`;
 }
 
-function Settings() {
-  const choice = (label, value, options) => html`<label>${label}
-    <select value=${value.value} onChange=${(event) => (value.value = event.target.value)}>
+const PageLink = ({ page, text = capital(page) }) =>
+  html`<a href=${pageHref(page)} aria-current=${route.value.page === page && "page"}>
+    <${Icon} name=${page} />${text}
+  </a>`;
+
+const Navigation = () =>
+  html`<header>
+    <a class="brand" href="#/"><img src="static/icon.svg" alt="" />tiflow <span>${CLUSTER}</span></a>
+    <a class="health" href="#/masters"><${State} of=${health.value} /></a>
+    <button class="find" aria-label="Search" onClick=${() => openDialog("Search")}>
+      <${Icon} name="search" /><span>Search</span><kbd>/</kbd>
+    </button>
+    <nav aria-label="Pages">
+      ${PAGES.map((page) => html`<${PageLink} page=${page} />`)}
+      <${PageLink} page="api" text="API" />
+    </nav>
+  </header>`;
+
+/** `setting` is a signal, and `options` has the text for each of its values. */
+const Choice = ({ label, setting, options }) =>
+  html`<label>
+    ${label}
+    <select value=${setting.value} onChange=${(event) => (setting.value = event.target.value)}>
       ${Object.entries(options).map(([key, text]) => html`<option value=${key}>${text}</option>`)}
     </select>
   </label>`;
+
+function describeUpdates() {
+  if (health.value === "unknown") return "None";
+  return isLive.value === false ? "Every 5 s" : "Live";
+}
+
+function Settings() {
   const caller = overview.state.value.data?.caller;
+  const [, , zoneName] = timeParts(Date.now());
+  const zones = { local: zone.value === "utc" ? "Local" : `Local (${zoneName})`, utc: "UTC" };
   return html`<footer>
-    ${choice("Time", zone, { local: zone.value === "utc" ? "Local" : `Local (${timeParts(Date.now())[2]})`, utc: "UTC" })}
-    ${choice("Theme", theme, { system: "System", light: "Light", dark: "Dark" })}
-    <p>Updates <b>${health.value === "unknown" ? "None" : isLive.value === false ? "Every 5 s" : "Live"}</b></p>
+    <${Choice} label="Time" setting=${zone} options=${zones} />
+    <${Choice} label="Theme" setting=${theme} options=${{ system: "System", light: "Light", dark: "Dark" }} />
+    <p>Updates <b>${describeUpdates()}</b></p>
     ${caller && html`<p>You <b>${caller.name}, ${caller.role}</b></p>`}
-    <button onClick=${() => open("Keys")}>Keys <kbd>?</kbd></button>
+    <button onClick=${() => openDialog("Keys")}>Keys <kbd>?</kbd></button>
   </footer>`;
 }
 
 function View() {
-  const [error, reset] = useErrorBoundary(reportError.bind(null));
-  if (error) addEventListener("hashchange", reset, { once: true });
-  if (error) return html`<${Empty} title="This page has a bug">${`${error}`}<//>`;
+  const [error, reset] = useErrorBoundary((thrown) => reportError(thrown));
+  if (error) {
+    addEventListener("hashchange", reset, { once: true });
+    return html`<${Empty} title="This page has a bug">${String(error)}<//>`;
+  }
   return html`<${views.value[moduleName.value] ?? Loading} key=${route.value.name} ...${route.value} />`;
 }
 
-const Overlays = () => [dialog.value, html`<div class="toast" role="status">${toast.value && html`<p>${toast.value}</p>`}</div>`];
+const Overlays = () => [
+  dialog.value,
+  html`<div class="toast" role="status">${toast.value && html`<p>${toast.value}</p>`}</div>`,
+];
 
 function moveFocus(step) {
   const rows = /** @type {HTMLElement[]} */ ([...document.querySelectorAll("main [data-row]")]);
@@ -113,27 +206,38 @@ function moveFocus(step) {
   rows[Math.max(0, at + step)]?.focus();
 }
 
+/** Each action gets the focused element. */
+const KEY_ACTIONS = {
+  ...Object.fromEntries(PAGES.map((page, at) => [at + 1, () => (location.hash = pageHref(page))])),
+  "/": () => openDialog("Search"),
+  "?": () => openDialog("Keys"),
+  j: () => moveFocus(1),
+  k: () => moveFocus(-1),
+  x: (target) => target.closest("tr")?.querySelector("input")?.click(),
+  Escape: () => (location.hash = href(route.value.page)),
+};
+
 addEventListener("keydown", (event) => {
   const target = /** @type {HTMLElement} */ (event.target);
   if (event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented || dialog.value) return;
-  if (target.matches("input:not([type=checkbox]), select")) return event.key === "Escape" && target.blur();
-  const action = {
-    ...Object.fromEntries(PAGES.map((page, at) => [at + 1, () => (location.hash = href(at ? page : ""))])),
-    "/": () => open("Search"),
-    "?": () => open("Keys"),
-    j: () => moveFocus(1),
-    k: () => moveFocus(-1),
-    x: () => target.closest("tr")?.querySelector("input")?.click(),
-    Escape: () => (location.hash = href(route.value.page)),
-  }[event.key];
-  if (action) (event.preventDefault(), action());
+  if (target.matches("input:not([type=checkbox]), select")) {
+    if (event.key === "Escape") target.blur();
+  } else if (event.key in KEY_ACTIONS) {
+    event.preventDefault();
+    KEY_ACTIONS[event.key](target);
+  }
 });
 
 // If the focused element is removed, keyboards and screen readers continue at the heading.
 let focused = null;
 addEventListener("focusin", (event) => (focused = event.target));
 new MutationObserver(() => {
-  if (focused?.isConnected === false && document.activeElement === document.body) document.querySelector("h1")?.focus({ preventScroll: true });
+  if (focused?.isConnected === false && document.activeElement === document.body) {
+    document.querySelector("h1")?.focus({ preventScroll: true });
+  }
 }).observe(document.body, { childList: true, subtree: true });
 
-render(html`<${Navigation} /><main><${Banners} /><${View} /><${Overlays} /></main><${Settings} />`, document.getElementById("app"));
+render(
+  html`<${Navigation} /><main><${Banners} /><${View} /><${Overlays} /></main><${Settings} />`,
+  document.getElementById("app"),
+);

@@ -13,7 +13,16 @@ export function Modal({ label, children, ...attributes }) {
     return () => opened.close(); // gives the focus back
   }, []);
   const onCancel = () => (dialog.value = null);
-  return html`<dialog ref=${element} aria-label=${label} closedby="any" onCancel=${onCancel} ...${attributes}>${children}</dialog>`;
+  return html`<dialog ref=${element} aria-label=${label} closedby="any" onCancel=${onCancel} ...${attributes}>
+    ${children}
+  </dialog>`;
+}
+
+const Input = ({ label, ...attributes }) =>
+  html`<label>${label}<input autocomplete="off" ...${attributes} /></label>`;
+
+function ignoreHeldKey(event) {
+  if (event.repeat && event.key === "Enter") event.preventDefault();
 }
 
 function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requestKey }) {
@@ -33,14 +42,19 @@ function Confirm({ title, text, verb, isDangerous, stops, fields = [], run, requ
     }
   };
   const count = stops?.(values) ?? 0;
-  const typed = { label: `Type ${count}, the number of running tasks`, pattern: `${count}`, required: true, inputmode: "numeric" };
+  const typed = {
+    label: `Type ${count}, the number of running tasks`,
+    pattern: `${count}`,
+    required: true,
+    inputmode: "numeric",
+  };
   const onInput = (event) => setValues(Object.fromEntries(new FormData(event.currentTarget)));
-  const ignoreHeldKey = (event) => event.repeat && event.key === "Enter" && event.preventDefault();
+  const inputs = count > TYPED_FROM ? [...fields, typed] : fields;
   return html`<${Modal} label=${title}>
     <form onSubmit=${submit} onInput=${onInput} onKeyDown=${ignoreHeldKey}>
       <h2>${title}</h2>
       <p>${text}</p>
-      ${[...fields, ...(count > TYPED_FROM ? [typed] : [])].map(({ label, ...input }) => html`<label>${label}<input autocomplete="off" ...${input} /></label>`)}
+      ${inputs.map((input) => html`<${Input} ...${input} />`)}
       ${error && html`<p class="error" role="alert">${error}</p>`}
       <div class="actions">
         <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>

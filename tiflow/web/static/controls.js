@@ -7,57 +7,79 @@ export const FIRST_PAGE = { page: "", selected: "", until: "" };
 const TYPING_MS = 250;
 const ROWS = 50;
 
+function Chip({ name, option: [value, text, count] }) {
+  const isCurrent = value === (route.value.query[name] ?? "");
+  return html`<a href=${here({ ...FIRST_PAGE, [name]: value })} aria-current=${isCurrent}>
+    ${text}${count != null && html` <span>${number(count)}</span>`}
+  </a>`;
+}
+
 /** An option is [value, text, count]. */
 export const Chips = ({ name, label, options }) =>
   html`<nav class="chips" aria-label=${label}>
-    ${options.map(([value, text, count]) => html`<a key=${value} href=${here({ ...FIRST_PAGE, [name]: value })} aria-current=${value === (route.value.query[name] ?? "")}>
-      ${text}${count != null && html` <span>${number(count)}</span>`}
-    </a>`)}
+    ${options.map((option) => html`<${Chip} key=${option[0]} name=${name} option=${option} />`)}
   </nav>`;
 
 /** An option is [value, text]. `also` has further parameters that a change sets. */
 export function Select({ name, label, options, value = route.value.query[name] ?? "", also = {} }) {
   const all = options.some(([one]) => one === value) ? options : [...options, [value, value]];
-  return html`<select aria-label=${label} value=${value} onChange=${(event) => setQuery({ ...FIRST_PAGE, ...also, [name]: event.target.value })}>
+  const onChange = (event) => setQuery({ ...FIRST_PAGE, ...also, [name]: event.target.value });
+  return html`<select aria-label=${label} value=${value} onChange=${onChange}>
     ${all.map(([one, text = one]) => html`<option value=${one}>${text}</option>`)}
   </select>`;
 }
 
 export function Field({ name, label, value = route.value.query[name] ?? "", also = {}, ...attributes }) {
-  const [input, timer] = [useRef(), useRef()];
-  useLayoutEffect(() => void (document.activeElement === input.current || (input.current.value = value)), [value]);
+  const input = useRef();
+  const timer = useRef();
+  useLayoutEffect(() => {
+    const isTyping = document.activeElement === input.current;
+    if (!isTyping) input.current.value = value;
+  }, [value]);
   useEffect(() => () => clearTimeout(timer.current), []);
   const onInput = ({ target }) => {
     clearTimeout(timer.current);
-    if (target.validity.valid) timer.current = setTimeout(setQuery, TYPING_MS, { ...FIRST_PAGE, ...also, [name]: target.value.trim() });
+    if (!target.validity.valid) return;
+    const changes = { ...FIRST_PAGE, ...also, [name]: target.value.trim() };
+    timer.current = setTimeout(() => setQuery(changes), TYPING_MS);
   };
-  return html`<input ref=${input} type="search" aria-label=${label} placeholder=${label} onInput=${onInput} ...${attributes} />`;
+  return html`<input ref=${input} type="search" aria-label=${label} placeholder=${label}
+    onInput=${onInput} ...${attributes} />`;
 }
 
 /** A switch that is on by default. */
-export const Toggle = ({ name, label }) =>
-  html`<label class="toggle">
-    <input type="checkbox" checked=${!route.value.query[name]} onChange=${(event) => setQuery({ [name]: event.target.checked ? "" : "off" })} />${label}
+export function Toggle({ name, label }) {
+  const onChange = (event) => setQuery({ [name]: event.target.checked ? "" : "off" });
+  return html`<label class="toggle">
+    <input type="checkbox" checked=${!route.value.query[name]} onChange=${onChange} />${label}
   </label>`;
+}
+
+const NextPage = ({ page, text }) =>
+  html`<a class="button" href=${here({ page, selected: "" })} onClick=${() => scrollTo(0, 0)}>${text}</a>`;
 
 export const Pager = ({ next, nextText = "Next", children }) =>
   html`<div class="pager">
     <span>${children}</span>
     ${route.value.query.page && html`<a class="button" href=${here(FIRST_PAGE)}>First page</a>`}
-    ${next && html`<a class="button" href=${here({ page: next, selected: "" })} onClick=${() => scrollTo(0, 0)}>${nextText}</a>`}
+    ${next && html`<${NextPage} page=${next} text=${nextText} />`}
   </div>`;
 
 /** Show one page of a list that the browser has in full. */
 export function paged(rows, show) {
   const start = ROWS * countIn(route.value.query.page, Math.ceil(rows.length / ROWS) - 1);
   const stop = Math.min(rows.length, start + ROWS);
-  const pager = html`<${Pager} next=${stop < rows.length && stop / ROWS}>${number(start + 1)} to ${number(stop)} of ${number(rows.length)}<//>`;
+  const pager = html`<${Pager} next=${stop < rows.length && stop / ROWS}>
+    ${number(start + 1)} to ${number(stop)} of ${number(rows.length)}
+  <//>`;
   return [show(rows.slice(start, stop)), rows.length > ROWS && pager];
 }
 
 /** A row is [name, value]. Those without a value are left out. */
 export const Facts = ({ rows }) =>
-  html`<dl class="facts">${rows.map(([name, value]) => (value || value === 0) && html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
+  html`<dl class="facts">
+    ${rows.map(([name, value]) => (value || value === 0) && html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}
+  </dl>`;
 
 /** For the heading of a column that explains itself. */
 export const unseen = (text) => html`<span class="unseen">${text}</span>`;

@@ -12,19 +12,30 @@ function setting(name, usual) {
 
 export const zone = setting("zone", "local");
 export const theme = setting("theme", "system");
-effect(() => void (document.documentElement.dataset.theme = theme.value));
+effect(() => {
+  document.documentElement.dataset.theme = theme.value;
+});
 
 /** The time of the cluster in ms, once a second. The clock of the browser may be wrong. */
 export const now = signal(Date.now());
 let offsetMs = 0;
-setInterval(() => document.hidden || (now.value = Date.now() + offsetMs), 1000);
+setInterval(() => {
+  if (!document.hidden) now.value = Date.now() + offsetMs;
+}, 1000);
 
 export function setClock(clusterMs) {
-  if (Math.abs(clusterMs - Date.now() - offsetMs) > 2000) offsetMs = (now.value = clusterMs) - Date.now();
+  if (Math.abs(clusterMs - Date.now() - offsetMs) <= 2000) return;
+  now.value = clusterMs;
+  offsetMs = clusterMs - Date.now();
 }
 
 const digits = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
-export const number = (value) => (value == null ? "unknown" : digits.format(value >= 10 ? Math.round(value) : value));
+
+export function number(value) {
+  if (value == null) return "unknown";
+  return digits.format(value >= 10 ? Math.round(value) : value);
+}
+
 export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const sum = (items, of = (one) => one) => items.reduce((total, one) => total + (of(one) ?? 0), 0);
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -43,7 +54,8 @@ export function duration(ms, rough = false) {
   const parts = [s / 86400, (s / 3600) % 24, (s / 60) % 60, s % 60].map(Math.floor);
   const first = parts.findIndex(Boolean);
   const texts = parts.map((part, at) => part && `${part} ${["d", "h", "min", "s"][at]}`);
-  return texts.slice(first, first + (rough ? 1 : 2)).filter(Boolean).join(" ") || "0 s";
+  const shown = texts.slice(first, first + (rough ? 1 : 2));
+  return shown.filter(Boolean).join(" ") || "0 s";
 }
 
 export function bytes(count) {
@@ -51,12 +63,18 @@ export function bytes(count) {
   return count == null ? "unknown" : `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
+function zoneName(offsetMinutes) {
+  if (!offsetMinutes) return "UTC";
+  const hours = `${offsetMinutes > 0 ? "+" : ""}${Math.trunc(offsetMinutes / 60)}`;
+  const minutes = Math.abs(offsetMinutes % 60);
+  return minutes ? `UTC${hours}:${minutes}` : `UTC${hours}`;
+}
+
 /** Return date, time of day and zone: ["2026-03-01", "02:30:00", "UTC+1"]. */
 export function timeParts(ms) {
   const minutes = zone.value === "utc" ? 0 : -new Date(ms).getTimezoneOffset();
-  const rest = Math.abs(minutes % 60);
-  const offset = minutes ? `${minutes > 0 ? "+" : ""}${Math.trunc(minutes / 60)}${rest ? `:${rest}` : ""}` : "";
-  return [...new Date(ms + minutes * 60000).toISOString().slice(0, 19).split("T"), `UTC${offset}`];
+  const [date, time] = new Date(ms + minutes * 60000).toISOString().slice(0, 19).split("T");
+  return [date, time, zoneName(minutes)];
 }
 
 export const absolute = (ms) => timeParts(ms).join(" ");
@@ -64,5 +82,6 @@ export const timeOfDay = (ms) => timeParts(ms).slice(1).join(" ");
 
 export function relative(ms) {
   const ago = now.value - ms;
-  return Math.abs(ago) < 3000 ? "now" : ago > 0 ? `${duration(ago, true)} ago` : `in ${duration(-ago, true)}`;
+  if (Math.abs(ago) < 3000) return "now";
+  return ago > 0 ? `${duration(ago, true)} ago` : `in ${duration(-ago, true)}`;
 }

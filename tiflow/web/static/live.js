@@ -29,7 +29,9 @@ let queue = Promise.resolve();
 export function listen(listener) {
   listeners.add(listener);
   announce();
-  return () => listeners.delete(listener) && announce();
+  return () => {
+    if (listeners.delete(listener)) announce();
+  };
 }
 
 function announce() {
@@ -58,8 +60,9 @@ function receive(message) {
 
 function update() {
   for (const [key, { atMs }] of wanted) if (Date.now() - atMs > 3 * ANNOUNCE_MS) wanted.delete(key);
-  const all = [...new Set(["revision", ...[...wanted.values()].flatMap((one) => one.topics)])].sort();
-  if (`${all}` === `${topics}`) return publish({ type: "live", value: isLive.peek() });
+  const ofTabs = [...wanted.values()].flatMap((one) => one.topics);
+  const all = [...new Set(["revision", ...ofTabs])].sort();
+  if (all.join() === topics.join()) return publish({ type: "live", value: isLive.peek() });
   topics = all;
   open();
 }
@@ -83,24 +86,33 @@ function open() {
   timer = setTimeout(fail, SILENT_MS);
   let isFirst = true;
   const onEvent = ({ type, data, lastEventId }) => {
+    const revision = Number(lastEventId);
     clearTimeout(timer);
     timer = setTimeout(fail, SILENT_MS);
     if (isFirst) {
       publish({ type: "live", value: topics.length <= TOPICS_MAX });
-      publish({ type: "start", revision: after || +lastEventId });
+      publish({ type: "start", revision: after || revision });
       isFirst = false;
     }
-    queue = queue.then(() => decode(type, data)).then((body) => publish({ type, body, revision: +lastEventId }));
-    queue = queue.catch(reportError);
+    // decoding is asynchronous, and events must stay in order
+    queue = queue
+      .then(() => decode(type, data))
+      .then((body) => publish({ type, body, revision }))
+      .catch(reportError);
   };
   for (const type of ["changes", "reset", "status"]) source.addEventListener(type, onEvent);
 }
 
+async function gunzip(base64) {
+  const packed = new Response(Uint8Array.from(atob(base64), (one) => one.charCodeAt(0))).body;
+  const plain = new Response(packed.pipeThrough(new DecompressionStream("gzip")));
+  return new Uint8Array(await plain.arrayBuffer());
+}
+
 async function decode(type, data) {
   const body = JSON.parse(data);
-  for (const { grid } of type === "changes" ? body.filter((one) => one.grid) : []) {
-    const packed = new Response(Uint8Array.from(atob(grid.cells), (one) => one.charCodeAt(0))).body;
-    grid.cells = new Uint8Array(await new Response(packed.pipeThrough(new DecompressionStream("gzip"))).arrayBuffer());
+  if (type === "changes") {
+    for (const { grid } of body) if (grid) grid.cells = await gunzip(grid.cells);
   }
   return body;
 }
@@ -113,14 +125,16 @@ effect(() => {
   const hidden = new AbortController();
   const stream = () => {
     if (hidden.signal.aborted) return;
-    [hasLock, topics] = [true, []];
+    hasLock = true;
+    topics = [];
     announce();
     return new Promise((release) => (hidden.signal.onabort = release));
   };
   if (channel) navigator.locks.request(NAME, { signal: hidden.signal }, stream).catch(stream);
   else stream();
   return () => {
-    [hasLock, cursor] = [false, 0];
+    hasLock = false;
+    cursor = 0;
     close();
     hidden.abort();
   };

@@ -1,8 +1,10 @@
 // The view is in the fragment of the URL, so the dashboard works under any path of a proxy.
 import { signal } from "./vendor/preact.js";
 
+/** Split `#/page/name?query` into its parts. */
 function parse() {
-  const [path, ...query] = (location.hash || (location.pathname.endsWith("/docs") ? "#/api" : "")).split("?");
+  const defaultHash = location.pathname.endsWith("/docs") ? "#/api" : "";
+  const [path, ...query] = (location.hash || defaultHash).split("?");
   const [, page, ...rest] = path.split("/");
   const name = new URLSearchParams(`n=${rest.join("/")}`).get("n"); // accepts broken escapes
   return { page: page || "overview", name, query: Object.fromEntries(new URLSearchParams(query.join("?"))) };
@@ -14,11 +16,13 @@ addEventListener("hashchange", () => (route.value = parse()));
 /** Append a query. Empty values are left out, and lists are repeated. */
 export function withQuery(path, values = {}) {
   const pairs = Object.entries(values).flatMap(([key, value]) => [value ?? ""].flat().map((one) => [key, `${one}`]));
-  const query = `${new URLSearchParams(pairs.filter(([, value]) => value))}`;
-  return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
+  const query = new URLSearchParams(pairs.filter(([, value]) => value)).toString();
+  const separator = path.includes("?") ? "&" : "?";
+  return query ? path + separator + query : path;
 }
 
-export const href = (page, name = "", query = {}) => withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
+export const href = (page, name = "", query = {}) =>
+  withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
 export const taskHref = (job, group, task, attempt = "") => href("jobs", job, { tab: "logs", group, task, attempt });
 
 /** Return the address of the current view with some other parameters. */

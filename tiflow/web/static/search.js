@@ -11,10 +11,23 @@ const TYPING_MS = 120;
 
 function go({ kind, name }) {
   const [job, group, index] = name.split("/");
-  const special = { task: taskHref(job, group, index), schedule: href("schedules", "", { q: name }), more: href("jobs", "", { q: name }) };
+  const special = {
+    task: taskHref(job, group, index),
+    schedule: href("schedules", "", { q: name }),
+    more: href("jobs", "", { q: name }),
+  };
   location.hash = special[kind] ?? href(`${kind}s`, name);
   dialog.value = null;
 }
+
+const find = (text) => get(withQuery("search", { q: text })).catch(({ message }) => ({ error: message }));
+
+const Hit = ({ id, hit, isSelected }) =>
+  html`<li id=${id} role="option" aria-selected=${isSelected} onClick=${() => go(hit)}>
+    <span class="muted">${capital(hit.kind)}</span>
+    <b>${hit.state ? hit.name : `Search older jobs for “${hit.name}”`}</b>
+    ${hit.state && html`<${State} of=${hit.state} />`}
+  </li>`;
 
 export function Search() {
   const [text, setText] = useState("");
@@ -24,10 +37,15 @@ export function Search() {
   useEffect(() => {
     let isCurrent = true;
     const timer = setTimeout(async () => {
-      const answer = text ? await get(withQuery("search", { q: text })).catch(({ message }) => ({ error: message })) : {};
-      if (isCurrent) (setAnswer({ ...answer, of: text }), setAt(0));
+      const answer = text ? await find(text) : {};
+      if (!isCurrent) return;
+      setAnswer({ ...answer, of: text });
+      setAt(0);
     }, TYPING_MS);
-    return () => ((isCurrent = false), clearTimeout(timer));
+    return () => {
+      isCurrent = false;
+      clearTimeout(timer);
+    };
   }, [text]);
   const rows = of ? [...hits, { kind: "more", name: of }] : [];
   useEffect(() => {
@@ -36,18 +54,20 @@ export function Search() {
   });
   const onKeyDown = (event) => {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (step && rows.length) (event.preventDefault(), setAt((at + step + rows.length) % rows.length));
+    if (step && rows.length) {
+      event.preventDefault();
+      setAt((at + step + rows.length) % rows.length);
+    }
     setEntered(event.key === "Enter");
   };
   return html`<${Modal} label="Search" class="search">
-    <input role="combobox" aria-label="Search" aria-controls="hits" aria-expanded=${rows.length > 0} aria-activedescendant=${rows.length ? `hit-${at}` : null}
-      maxlength="300" placeholder="Job, executor, schedule, or JOB/INDEX" onInput=${(event) => setText(event.target.value.trim())} onKeyDown=${onKeyDown} />
+    <input role="combobox" aria-label="Search" aria-controls="hits"
+      aria-expanded=${rows.length > 0} aria-activedescendant=${rows.length ? `hit-${at}` : null}
+      maxlength="300" placeholder="Job, executor, schedule, or JOB/INDEX"
+      onInput=${(event) => setText(event.target.value.trim())} onKeyDown=${onKeyDown} />
     ${error && html`<p class="error padded" role="alert">${capital(error)}</p>`}
     <ul id="hits" role="listbox" aria-label="Results" hidden=${!rows.length}>
-      ${rows.map((hit, index) => html`<li id="hit-${index}" role="option" aria-selected=${index === at} onClick=${() => go(hit)}>
-        <span class="muted">${capital(hit.kind)}</span><b>${hit.state ? hit.name : `Search older jobs for “${hit.name}”`}</b>
-        ${hit.state && html`<${State} of=${hit.state} />`}
-      </li>`)}
+      ${rows.map((hit, index) => html`<${Hit} id="hit-${index}" hit=${hit} isSelected=${index === at} />`)}
     </ul>
   <//>`;
 }
@@ -62,9 +82,15 @@ const KEYS = {
   "Move and zoom in a grid or timeline": "← → + -",
 };
 
+const keyCaps = (keys) => keys.split(" ").map((key) => html` <kbd>${key}</kbd>`);
+
 export const Keys = () =>
-  html`<${Modal} label="Keys"><form>
-    <h2>Keys</h2>
-    <${Facts} rows=${Object.entries(KEYS).map(([text, keys]) => [text, keys.split(" ").map((key) => html` <kbd>${key}</kbd>`)])} />
-    <div class="actions"><button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button></div>
-  </form><//>`;
+  html`<${Modal} label="Keys">
+    <form>
+      <h2>Keys</h2>
+      <${Facts} rows=${Object.entries(KEYS).map(([text, keys]) => [text, keyCaps(keys)])} />
+      <div class="actions">
+        <button type="button" class="button" onClick=${() => (dialog.value = null)}>Close</button>
+      </div>
+    </form>
+  <//>`;

@@ -1,10 +1,13 @@
 // Shows the output of programs: with the 16 colors and the bold type of terminals, and without other control codes.
 import { html, useMemo } from "./vendor/preact.js";
 
-const OTHER_CODES = /\x1b\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\x1b\[[0-?]*[ -/]*[@-ln-~]|\x1b\(B|[\x00-\x08\x0b\x0c\x0e-\x1a]/g;
+const OTHER_CODES =
+  /\x1b\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\x1b\[[0-?]*[ -/]*[@-ln-~]|\x1b\(B|[\x00-\x08\x0b\x0c\x0e-\x1a]/g;
 const MARKS_MAX = 200; // in one block: more would freeze the page
 const STYLES_MAX = 800;
-const STYLE = /\x1b\[([\d;:]*)m/;
+const STYLE = /\x1b\[([\d;:]*)m/g;
+const EXTENDED_COLOR = /\b[34]8;(5;\d+|2;\d+;\d+;\d+)/g;
+const CODES = { reset: 0, bold: 1, notBold: 22, defaultColor: 39 };
 
 /** A progress bar overwrites its line, so only the last version is kept. */
 const overwritten = (line) => line.split("\r").findLast(Boolean) ?? "";
@@ -12,25 +15,39 @@ const overwritten = (line) => line.split("\r").findLast(Boolean) ?? "";
 /** With `wanted`, only the lines that contain it. */
 export function linesOf(text, wanted = "") {
   const lines = text.replace(OTHER_CODES, "").replace(/\n$/, "").split("\n").map(overwritten);
-  return wanted ? lines.filter((line) => line.replace(new RegExp(STYLE, "g"), "").toLowerCase().includes(wanted.toLowerCase())) : lines;
+  if (!wanted) return lines;
+  return lines.filter((line) => line.replace(STYLE, "").toLowerCase().includes(wanted.toLowerCase()));
 }
 
+/** Return the style after codes such as "1;31". */
+function nextStyle({ color, isBold }, codes) {
+  const basicCodes = codes.replace(EXTENDED_COLOR, String(CODES.defaultColor));
+  for (const code of basicCodes.split(";").map(Number)) {
+    if (code === CODES.reset || code === CODES.defaultColor) color = 0;
+    if (code === CODES.reset || code === CODES.notBold) isBold = false;
+    if (code === CODES.bold) isBold = true;
+    if (code % 60 >= 30 && code % 60 <= 37) color = code % 10; // the bright colors are 90 to 97
+  }
+  return { color, isBold };
+}
+
+const marked = (text, pattern) =>
+  text.split(pattern).map((piece, at) => (at % 2 ? html`<mark>${piece}</mark>` : piece));
+
 function styled(text, wanted) {
-  const found = wanted && new RegExp(`(${wanted.replace(/[^\w\s]/g, "\\$&")})`, "i");
-  let [color, isBold] = [0, false];
-  const parts = text.split(STYLE);
-  if (parts.length > 2 * STYLES_MAX) return parts.filter((_, at) => at % 2 === 0).join("");
-  const hasMarks = found && text.split(found).length <= 2 * MARKS_MAX;
+  const parts = text.split(STYLE); // text and codes alternate
+  if (parts.length > 2 * STYLES_MAX) return text.replace(STYLE, "");
+  const pattern = wanted && new RegExp(`(${wanted.replace(/[^\w\s]/g, "\\$&")})`, "i");
+  const hasMarks = pattern && text.split(pattern).length <= 2 * MARKS_MAX;
+  let style = { color: 0, isBold: false };
   return parts.map((part, at) => {
-    if (at % 2 === 0) {
-      const marked = hasMarks ? part.split(found).map((piece, index) => (index % 2 ? html`<mark>${piece}</mark>` : piece)) : part;
-      return part && (color || isBold) ? html`<span class="color-${color} ${isBold ? "bold" : ""}">${marked}</span>` : marked;
+    if (at % 2) {
+      style = nextStyle(style, part);
+      return null;
     }
-    for (const code of part.replace(/\b[34]8;(5;\d+|2;\d+;\d+;\d+)/g, "39").split(";").map(Number)) {
-      if (code === 0 || code === 39) color = 0;
-      if (code === 0 || code === 1 || code === 22) isBold = code === 1;
-      if (code % 60 >= 30 && code % 60 <= 37) color = code % 10;
-    }
+    const content = hasMarks ? marked(part, pattern) : part;
+    if (!part || !(style.color || style.isBold)) return content;
+    return html`<span class="color-${style.color} ${style.isBold ? "bold" : ""}">${content}</span>`;
   });
 }
 
@@ -42,4 +59,7 @@ export const Output = ({ text, stream = "", wanted = "" }) =>
 
 /** Stays at the end of its content until the user scrolls. */
 export const Terminal = ({ wraps = true, children, ...attributes }) =>
-  html`<div class="card terminal ${wraps ? "" : "unwrapped"}" tabindex="0" role="region" aria-label="Output" ...${attributes}><div>${children}</div></div>`;
+  html`<div class="card terminal ${wraps ? "" : "unwrapped"}"
+      tabindex="0" role="region" aria-label="Output" ...${attributes}>
+    <div>${children}</div>
+  </div>`;

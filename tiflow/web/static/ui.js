@@ -33,11 +33,15 @@ const STATES = {
 };
 
 /** Return the name of the shape and of the color of a state. */
-export const toneOf = (state) => Object.keys(STATES).find((key) => STATES[key].split(" ").includes(state.toLowerCase())) ?? "wait";
-export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
+export const toneOf = (state) =>
+  Object.keys(STATES).find((key) => STATES[key].split(" ").includes(state.toLowerCase())) ?? "wait";
+export const Icon = ({ name }) =>
+  html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 
-export const State = ({ of, children }) =>
-  html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} /><span>${children ?? (of === "Created" ? "Waiting" : capital(of))}</span></span>`;
+export function State({ of, children }) {
+  const text = children ?? (of === "Created" ? "Waiting" : capital(of));
+  return html`<span class="state ${toneOf(of)}"><${Icon} name=${toneOf(of)} /><span>${text}</span></span>`;
+}
 
 export const Time = ({ ms }) => (ms ? html`<time title=${absolute(ms)}>${relative(ms)}</time>` : "–");
 export const Took = ({ job }) => {
@@ -46,10 +50,15 @@ export const Took = ({ job }) => {
 };
 
 /** `parts` has the amounts by tone. */
-export const Bar = ({ parts, total }) =>
-  html`<span class="bar" aria-hidden="true">
-    ${Object.entries(parts).map(([tone, value]) => value > 0 && html`<i class=${tone} style=${{ width: `${(100 * value) / total}%` }} />`)}
-  </span>`;
+export function Bar({ parts, total }) {
+  const part = ([tone, value]) =>
+    value > 0 && html`<i class=${tone} style=${{ width: `${(100 * value) / total}%` }} />`;
+  return html`<span class="bar" aria-hidden="true">${Object.entries(parts).map(part)}</span>`;
+}
+
+/** A bar with a text next to it. */
+export const Meter = ({ parts, total, title, children }) =>
+  html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title=${title}>${children}</span></span>`;
 
 /** Return the numbers of tasks of a job by state, in the form of a group. */
 export function countsOf(job) {
@@ -65,7 +74,7 @@ export const shortReason = (text = "") =>
 
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };
-  return html`<span class="meter"><${Bar} parts=${parts} total=${total} /><span title="Succeeded">${percent(succeeded, total)}</span></span>`;
+  return html`<${Meter} parts=${parts} total=${total} title="Succeeded">${percent(succeeded, total)}<//>`;
 }
 
 export const toast = signal("");
@@ -73,18 +82,25 @@ export const dialog = signal(null);
 
 export function Copy({ text, name = text }) {
   const copy = () => {
-    const onCopy = (event) => (event.clipboardData.setData("text/plain", text), event.preventDefault());
+    const onCopy = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
     document.addEventListener("copy", onCopy); // navigator.clipboard needs HTTPS
     toast.value = document.execCommand("copy") ? `Copied ${name}` : "The browser does not allow copying";
     document.removeEventListener("copy", onCopy);
   };
-  return html`<button type="button" class="copy" aria-label="Copy ${name}" onClick=${copy}><${Icon} name="copy" /></button>`;
+  return html`<button type="button" class="copy" aria-label="Copy ${name}" onClick=${copy}>
+    <${Icon} name="copy" />
+  </button>`;
 }
 
 /** The link of a row, which j and k select. */
-export const Name = ({ href, text }) => html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
+export const Name = ({ href, text }) =>
+  html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
 export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;
-export const Note = ({ children }) => children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;
+export const Note = ({ children }) =>
+  children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;
 
 export const Heading = ({ title, parent, command, state, children }) =>
   html`<div class="heading">
@@ -98,30 +114,47 @@ export const Section = ({ title, aside, children }) =>
   html`<section><div class="title"><h2>${title}</h2><div>${aside}</div></div>${children}</section>`;
 
 export const Empty = ({ title, command, children }) =>
-  html`<div class="empty"><strong>${title}</strong><p>${children}</p>${command && html`<${Command} text=${command} />`}</div>`;
+  html`<div class="empty">
+    <strong>${title}</strong>
+    <p>${children}</p>
+    ${command && html`<${Command} text=${command} />`}
+  </div>`;
 
 export const Stat = ({ label, value, children }) =>
-  html`<div><dt>${label}</dt><dd class=${value === "unknown" ? "value muted" : "value"}>${value}</dd><dd>${children}</dd></div>`;
+  html`<div>
+    <dt>${label}</dt>
+    <dd class=${value === "unknown" ? "value muted" : "value"}>${value}</dd>
+    <dd>${children}</dd>
+  </div>`;
 
 /** A column is [heading, classes, function that returns the cell of a row]. Small screens omit the class "wide". */
-export const Table = ({ label, columns, rows, id = undefined }) =>
-  html`<div class="card">
+export function Table({ label, columns, rows, id = undefined }) {
+  const headings = columns.map(([heading, classes]) => html`<th scope="col" class=${classes}>${heading}</th>`);
+  const cellsOf = (row) => columns.map(([, classes, cell]) => html`<td class=${classes}>${cell(row)}</td>`);
+  return html`<div class="card">
     <table aria-label=${label}>
-      <thead><tr>${columns.map(([heading, kind]) => html`<th scope="col" class=${kind}>${heading}</th>`)}</tr></thead>
-      <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${columns.map(([, kind, cell]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`)}</tbody>
+      <thead><tr>${headings}</tr></thead>
+      <tbody>${rows.map((row) => html`<tr key=${id?.(row)}>${cellsOf(row)}</tr>`)}</tbody>
     </table>
   </div>`;
+}
 
 export function Loading() {
   const [seconds, setSeconds] = useState(0);
-  useEffect(() => clearTimeout.bind(null, setTimeout(setSeconds, 1000, seconds + 1)));
+  useEffect(() => {
+    const timer = setTimeout(() => setSeconds(seconds + 1), 1000);
+    return () => clearTimeout(timer);
+  });
   return html`<p class="loading" aria-busy="true">${seconds > 0 && `Waiting for the master: ${seconds} s`}</p>`;
 }
 
 /** Show an answer of `useData`, or why there is none. If no master answers at all, the banner says so. */
 export function loaded({ data = null, error = null, readAtMs = 0 }, show) {
   if (!data && !error) return html`<${Loading} />`;
-  if (!data) return html`<${Empty} title=${error.status === 404 ? "Not found" : "This cannot be shown"}>${capital(error.message)}<//>`;
+  if (!data) {
+    const title = error.status === 404 ? "Not found" : "This cannot be shown";
+    return html`<${Empty} title=${title}>${capital(error.message)}<//>`;
+  }
   const isOld = error && (error.status > 0 || !readAtMs || !overview.state.value.error);
   // an answer that was not read yet is that of the previous filter
   return html`<${Note}>${isOld && `This is not current: ${error.message}.`}<//>

@@ -10,8 +10,18 @@ const NAMES_MAX = 10;
 const ORDERS = [
   { verb: "Pause", done: "Paused", states: ["Created", "Running"], effect: "No further tasks start." },
   { verb: "Resume", done: "Resumed", states: ["Paused", "Pausing"], effect: "Waiting tasks may start again." },
-  { verb: "Cancel", done: "Canceled", states: ["Created", "Running", "Paused", "Pausing"], effect: "Running tasks are stopped, and the others never start." },
-  { verb: "Delete", done: "Deleted", states: ["Finished", "Failed", "Canceled"], effect: "Results, logs and history are removed. This cannot be undone." },
+  {
+    verb: "Cancel",
+    done: "Canceled",
+    states: ["Created", "Running", "Paused", "Pausing"],
+    effect: "Running tasks are stopped, and the others never start.",
+  },
+  {
+    verb: "Delete",
+    done: "Deleted",
+    states: ["Finished", "Failed", "Canceled"],
+    effect: "Results, logs and history are removed. This cannot be undone.",
+  },
 ];
 
 /** Read jobs again, because a dialog may have been open for hours. Throws if they no longer fit its question. */
@@ -19,19 +29,35 @@ async function unchanged(jobs, states) {
   const current = await Promise.all(jobs.map((job) => get(pathOf("jobs", job.id))));
   for (const [at, { id, uid, state }] of current.entries()) {
     if (uid !== jobs[at].uid) throw new Error(`nothing was done: ${id} is another job by now`);
-    if (states && !states.includes(state)) throw new Error(`nothing was done: ${id} is ${state.toLowerCase()} by now`);
+    if (states && !states.includes(state)) {
+      throw new Error(`nothing was done: ${id} is ${state.toLowerCase()} by now`);
+    }
   }
   return current;
 }
 
+function listNames(ids) {
+  const names = ids.slice(0, NAMES_MAX).join(", ");
+  return ids.length > NAMES_MAX ? `${names} and ${ids.length - NAMES_MAX} more` : names;
+}
+
+/** Throws the first error if some of the jobs were not changed. */
+async function sendBulk({ verb, done, ids, reason }) {
+  const answer = await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, reason });
+  const errors = Object.entries(answer.errors);
+  if (!errors.length) return;
+  const [id, { message }] = errors[0];
+  throw new Error(`${done} ${ids.length - errors.length} of ${ids.length}. ${id}: ${message}`);
+}
+
 function order({ verb, done, effect, states }, jobs, isList) {
-  const [total, running] = ["total", "running"].map((key) => sum(jobs, (job) => countsOf(job)[key]));
+  const total = sum(jobs, (job) => countsOf(job).total);
+  const running = sum(jobs, (job) => countsOf(job).running);
   const ids = jobs.map((job) => job.id);
   const what = ids.length > 1 ? plural(ids.length, "job") : ids[0];
-  const names = ids.slice(0, NAMES_MAX).join(", ") + (ids.length > NAMES_MAX ? ` and ${ids.length - NAMES_MAX} more` : "");
   confirm({
     title: `${verb} ${what}?`,
-    text: `${names}: ${plural(total, "task")}, ${number(running)} running. ${effect}`,
+    text: `${listNames(ids)}: ${plural(total, "task")}, ${number(running)} running. ${effect}`,
     verb: `${verb} ${ids.length > 1 ? "jobs" : "job"}`,
     isDangerous: verb === "Cancel" || verb === "Delete",
     stops: () => (verb === "Cancel" ? running : 0),
@@ -45,8 +71,7 @@ function order({ verb, done, effect, states }, jobs, isList) {
         await send("DELETE", pathOf("jobs", what));
         location.hash = href("jobs");
       } else {
-        const errors = Object.entries((await send("POST", "jobs/bulk", { action: verb.toLowerCase(), ids, reason })).errors);
-        if (errors.length) throw new Error(`${done} ${ids.length - errors.length} of ${ids.length}. ${errors[0][0]}: ${errors[0][1].message}`);
+        await sendBulk({ verb, done, ids, reason });
         setQuery(noSelection(route.value.query));
       }
       return `${done} ${what}`;
@@ -67,9 +92,10 @@ export const Orders = ({ jobs, isList = false }) =>
 function retry(job) {
   const { failed, canceled, skipped } = countsOf(job);
   const kinds = Object.entries({ failed, canceled, skipped }).filter(([, count]) => count);
+  const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
   confirm({
     title: `Retry ${job.id}?`,
-    text: `This runs ${kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ")}, but no task that has succeeded.`,
+    text: `This runs ${tasks}, but no task that has succeeded.`,
     verb: "Retry tasks",
     async run(_, key) {
       await unchanged([job], [job.state]);
@@ -80,11 +106,16 @@ function retry(job) {
 }
 
 function clone(job) {
+  const effect = isLongRunning(job)
+    ? "It starts without checkpoints."
+    : `It runs ${plural(countsOf(job).total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
-    text: `This submits a new job with the same description. ${isLongRunning(job) ? "It starts without checkpoints." : `It runs ${plural(countsOf(job).total, "task")}.`}`,
+    text: `This submits a new job with the same description. ${effect}`,
     verb: "Submit job",
-    fields: [{ label: "Id of the new job", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true }],
+    fields: [
+      { label: "Id of the new job", name: "new_id", defaultValue: `${job.id.slice(0, 120)}-copy`, required: true },
+    ],
     async run(values, key) {
       await unchanged([job]);
       const { id } = await send("POST", pathOf("jobs", job.id, "clone"), values, key);
@@ -94,11 +125,14 @@ function clone(job) {
   });
 }
 
-export const JobActions = ({ job }) => [
-  job.type !== "pool" && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state) && html`<${Action} text="Retry" onClick=${() => retry(job)} />`,
-  job.type !== "pool" && html`<${Action} text="Clone" onClick=${() => clone(job)} />`,
-  html`<${Orders} jobs=${[job]} />`,
-];
+export function JobActions({ job }) {
+  const isPool = job.type === "pool";
+  const canRetry = !isPool && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state);
+  return html`
+    ${canRetry && html`<${Action} text="Retry" onClick=${() => retry(job)} />`}
+    ${!isPool && html`<${Action} text="Clone" onClick=${() => clone(job)} />`}
+    <${Orders} jobs=${[job]} />`;
+}
 
 /** Apply an event to a job. Events lack what only the leader knows, so that is kept until the job is read again. */
 export function merged(old, job) {

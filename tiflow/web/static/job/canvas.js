@@ -20,17 +20,25 @@ export function useCanvas() {
   return [canvas, width];
 }
 
+/** A canvas cannot draw with CSS variables, so the browser resolves them as the color of an element. */
+function resolveColor(element, name) {
+  element.style.color = `var(--${name})`;
+  return getComputedStyle(element).color;
+}
+
 /** `draw` gets the context, and a function that returns the color of a CSS variable. */
 export function useDrawing({ current: canvas }, width, height, inputs, draw) {
   useLayoutEffect(() => {
     if (!width) return;
     const colors = {};
-    const colorOf = (name) => (colors[name] ??= ((canvas.style.color = `var(--${name})`), getComputedStyle(canvas).color));
-    Object.assign(canvas, { width: width * devicePixelRatio, height: height * devicePixelRatio });
+    const colorOf = (name) => (colors[name] ??= resolveColor(canvas, name));
+    canvas.width = width * devicePixelRatio;
+    canvas.height = height * devicePixelRatio;
     canvas.style.height = `${height}px`;
     const context = canvas.getContext("2d");
     context.scale(devicePixelRatio, devicePixelRatio);
-    Object.assign(context, { font: `11px ${getComputedStyle(canvas).fontFamily}`, textBaseline: "middle" });
+    context.font = `11px ${getComputedStyle(canvas).fontFamily}`;
+    context.textBaseline = "middle";
     draw(context, colorOf);
   }, [width, height, theme.value, zone.value, prefersDark.value, ...inputs]);
 }
@@ -47,9 +55,20 @@ export function showRange(start, size, total, also = {}) {
   setQuery({ ...also, page: "", from: from || "", to: size < total ? from + Math.ceil(size) : "" });
 }
 
+const showAll = () => setQuery({ from: "", to: "", page: "" });
+
+/** Return a handler for `keydown` that runs the action of a key. Shortcuts of the browser keep working. */
+export const keyHandler = (actions) => (event) => {
+  if (!actions[event.key] || event.ctrlKey || event.metaKey || event.altKey) return;
+  event.preventDefault();
+  actions[event.key]();
+};
+
+export const zoomKeys = (zoom) => ({ "+": () => zoom(1 / 4), "=": () => zoom(1 / 4), "-": () => zoom(4) });
+
 export const Zoom = ({ zoom }) =>
   html`<span class="zoom">
     <button class="button" aria-label="Zoom out" onClick=${() => zoom(4)}>−</button>
     <button class="button" aria-label="Zoom in" onClick=${() => zoom(1 / 4)}>+</button>
-    <button class="button" aria-label="Show all" onClick=${() => setQuery({ from: "", to: "", page: "" })}>All</button>
+    <button class="button" aria-label="Show all" onClick=${showAll}>All</button>
   </span>`;

@@ -4,7 +4,7 @@ import { pathOf, useData } from "../api.js";
 import { duration, number, plural } from "../format.js";
 import { countIn, taskHref, withQuery } from "../route.js";
 import { loaded } from "../ui.js";
-import { Zoom, roundStep, showRange, useCanvas, useDrawing } from "./canvas.js";
+import { Zoom, keyHandler, roundStep, showRange, useCanvas, useDrawing, zoomKeys } from "./canvas.js";
 
 /** By the code of the API. The highest rank wins a cell. */
 const STATES = [
@@ -22,8 +22,10 @@ const HEIGHT_MAX = 168;
 const HOVER_MS = 200;
 const WHEEL_MS = 150;
 
+/** Each byte has the states of two tasks, the first one in its low half. */
 const codeAt = (cells, index) => (cells[index >> 1] >> (4 * (index & 1))) & 7;
 
+/** There are `count` cells of `per` tasks each. `fewest` is the number of tasks at the highest zoom. */
 function layOut(tasks, width) {
   const columnsAt = (pitch) => Math.max(1, Math.floor((width + 2) / pitch));
   const cellsAt = (pitch) => columnsAt(pitch) * Math.floor(HEIGHT_MAX / pitch);
@@ -34,13 +36,19 @@ function layOut(tasks, width) {
 
 /** Return the first of the worst tasks of each cell, and the number of tasks in each state. */
 export function summarize(cells, from, to, per) {
-  const [worst, totals, ranks] = [[], STATES.map(() => 0), STATES.map((state) => state.rank)];
+  const worst = [];
+  const totals = STATES.map(() => 0);
+  const ranks = STATES.map((state) => state.rank);
   for (let start = from; start < to; start += per) {
-    let found = start, rank = -1;
+    let found = start;
+    let rank = -1;
     for (let index = start, stop = Math.min(to, start + per); index < stop; index++) {
       const code = codeAt(cells, index);
       totals[code]++;
-      if (ranks[code] > rank) [found, rank] = [index, ranks[code]];
+      if (ranks[code] > rank) {
+        found = index;
+        rank = ranks[code];
+      }
     }
     worst.push(found);
   }
@@ -49,10 +57,25 @@ export function summarize(cells, from, to, per) {
 
 function TaskDetails({ job, group, index }) {
   const [hasRested, setRested] = useState(false);
-  useEffect(() => clearTimeout.bind(null, setTimeout(setRested, HOVER_MS, true)), []);
-  const task = useData(hasRested && withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, start: index, page_size: 1 })).data?.tasks[0];
-  return task?.executor && ` on ${task.executor}, attempt ${task.attempt}${task.duration_ms === null ? "" : `, ${duration(task.duration_ms)}`}`;
+  useEffect(() => {
+    const timer = setTimeout(() => setRested(true), HOVER_MS);
+    return () => clearTimeout(timer);
+  }, []);
+  const path = withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, start: index, page_size: 1 });
+  const task = useData(hasRested && path).data?.tasks[0];
+  if (!task?.executor) return null;
+  const took = task.duration_ms === null ? "" : `, ${duration(task.duration_ms)}`;
+  return ` on ${task.executor}, attempt ${task.attempt}${took}`;
 }
+
+const describeRange = (start, stop) =>
+  stop - start === 1 ? `Task ${number(start)}` : `Tasks ${number(start)} to ${number(stop - 1)}`;
+
+const LegendEntry = ({ state: { name, color, letter, isMarked }, count }) =>
+  html`<span>
+    <i aria-hidden="true" class=${isMarked ? "marked" : ""} style=${{ background: `var(--${color})` }}>${letter}</i>
+    ${number(count)} ${name}
+  </span>`;
 
 function Cells({ job, group, query, data }) {
   const [canvas, width] = useCanvas();
@@ -61,15 +84,24 @@ function Cells({ job, group, query, data }) {
   const from = countIn(query.from, group.total - 1);
   const to = Math.max(from + 1, countIn(query.to, group.total) || group.total);
   const { pitch, per, columns, count, fewest } = layOut(to - from, width);
-  const { worst, totals } = useMemo(() => summarize(data.cells, from, width ? to : from, per), [data, from, to, per, width]);
+  const { worst, totals } = useMemo(
+    () => summarize(data.cells, from, width ? to : from, per),
+    [data, from, to, per, width],
+  );
   const cell = pointed !== null && pointed >= from && pointed < to ? Math.floor((pointed - from) / per) : -1;
 
   useDrawing(canvas, width, Math.ceil(count / columns) * pitch - 2, [worst, cell], (context, colorOf) => {
     const size = pitch - 2;
-    Object.assign(context, { textAlign: "center", font: `bold ${size > 10 ? 11 : 8}px sans-serif`, lineWidth: 2, strokeStyle: colorOf("text") });
+    Object.assign(context, {
+      textAlign: "center",
+      font: `bold ${size > 10 ? 11 : 8}px sans-serif`,
+      lineWidth: 2,
+      strokeStyle: colorOf("text"),
+    });
     for (const [at, index] of worst.entries()) {
       const { name, color, letter, isMarked } = STATES[codeAt(data.cells, index)];
-      const [x, y] = [(at % columns) * pitch, Math.floor(at / columns) * pitch];
+      const x = (at % columns) * pitch;
+      const y = Math.floor(at / columns) * pitch;
       context.fillStyle = colorOf(color);
       context.beginPath();
       context.roundRect(x, y, size, size, name === "running" || name === "placed" ? size : size / 5);
@@ -84,39 +116,53 @@ function Cells({ job, group, query, data }) {
     const size = Math.max(fewest, (to - from) * factor);
     showRange(index - ((index - from) / (to - from)) * size, size, group.total, { group: group.name });
   };
-  const open = (index) => index != null && (per > 1 ? zoom(0, index) : (location.hash = taskHref(job.id, group.name, index)));
-  const taskAt = ({ offsetX, offsetY }) => worst[Math.floor(offsetY / pitch) * columns + Math.min(columns - 1, Math.floor(offsetX / pitch))] ?? null;
-  const onKeyDown = (event) => {
-    const step = { ArrowRight: 1, ArrowLeft: -1, ArrowDown: columns, ArrowUp: -columns }[event.key];
-    const action = { "+": () => zoom(1 / 4), "=": () => zoom(1 / 4), "-": () => zoom(4), Enter: () => open(worst[cell]) }[event.key];
-    if (!(step || action) || event.ctrlKey || event.metaKey || event.altKey) return;
-    event.preventDefault();
-    if (step) point(worst[cell < 0 ? 0 : cell + step] ?? pointed);
-    else action();
+  const open = (index) => {
+    if (index == null) return;
+    if (per > 1) zoom(0, index);
+    else location.hash = taskHref(job.id, group.name, index);
   };
+  const taskAt = ({ offsetX, offsetY }) => {
+    const row = Math.floor(offsetY / pitch);
+    const column = Math.min(columns - 1, Math.floor(offsetX / pitch));
+    return worst[row * columns + column] ?? null;
+  };
+  const move = (step) => point(worst[cell < 0 ? 0 : cell + step] ?? pointed);
+  const onKeyDown = keyHandler({
+    ...zoomKeys(zoom),
+    ArrowRight: () => move(1),
+    ArrowLeft: () => move(-1),
+    ArrowDown: () => move(columns),
+    ArrowUp: () => move(-columns),
+    Enter: () => open(worst[cell]),
+  });
   const onWheel = (event) => {
     const isZoomed = to - from < group.total;
-    if (!event.deltaY || !(isZoomed || (event.deltaY < 0 && to > fewest && (event.ctrlKey || !scrollY)))) return; // the page scrolls
+    const startsZoom = event.deltaY < 0 && to > fewest && (event.ctrlKey || !scrollY);
+    if (!event.deltaY || !(isZoomed || startsZoom)) return; // the page scrolls
     event.preventDefault();
     if (event.timeStamp - wheeledMs.current < WHEEL_MS) return;
     wheeledMs.current = event.timeStamp;
     zoom(event.deltaY < 0 ? 1 / 2 : 2);
   };
 
-  const range = (start, stop) => Math.min(to, stop) - start === 1 ? `Task ${number(start)}` : `Tasks ${number(start)} to ${number(Math.min(to, stop) - 1)}`;
-  const state = STATES[codeAt(data.cells, worst[cell])].name;
-  const caption = cell < 0
-    ? `${range(from, to)}${per > 1 ? `; a cell shows the worst of ${number(per)}` : ""}`
-    : html`${per > 1 ? `${range(from + cell * per, from + (cell + 1) * per)}: task` : "Task"} ${number(worst[cell])} ${state}<${TaskDetails} key="${worst[cell]}${state}" job=${job} group=${group} index=${worst[cell]} />`;
+  const describeGrid = () => describeRange(from, to) + (per > 1 ? `; a cell shows the worst of ${number(per)}` : "");
+  const describeCell = () => {
+    const index = worst[cell];
+    const state = STATES[codeAt(data.cells, index)].name;
+    const start = from + cell * per;
+    const prefix = per > 1 ? `${describeRange(start, Math.min(to, start + per))}: task` : "Task";
+    return html`${prefix} ${number(index)} ${state}
+      <${TaskDetails} key="${index}${state}" job=${job} group=${group} index=${index} />`;
+  };
   return html`<div class="card figure">
-    <canvas ref=${canvas} tabindex="0" role="application" aria-label="Grid of ${plural(group.total, "task")}. Arrow keys move, and Enter opens."
+    <canvas ref=${canvas} tabindex="0" role="application"
+      aria-label="Grid of ${plural(group.total, "task")}. Arrow keys move, and Enter opens."
       onKeyDown=${onKeyDown} onWheel=${onWheel} onClick=${(event) => open(taskAt(event))}
-      onPointerMove=${(event) => point(taskAt(event))} onPointerLeave=${() => point(null)} onBlur=${() => point(null)} />
+      onPointerMove=${(event) => point(taskAt(event))}
+      onPointerLeave=${() => point(null)} onBlur=${() => point(null)} />
     <div class="legend">
-      ${STATES.map(({ name, color, letter, isMarked }, code) => totals[code] > 0 && html`<span>
-        <i aria-hidden="true" class=${isMarked ? "marked" : ""} style=${{ background: `var(--${color})` }}>${letter}</i>${number(totals[code])} ${name}
-      </span>`)}
-      <output>${caption}</output>
+      ${totals.map((total, code) => total > 0 && html`<${LegendEntry} state=${STATES[code]} count=${total} />`)}
+      <output>${cell < 0 ? describeGrid() : describeCell()}</output>
       ${group.total > fewest && html`<${Zoom} zoom=${zoom} />`}
     </div>
   </div>`;
@@ -128,7 +174,10 @@ export function Grid({ job, group, query }) {
     onlyPatch: true,
     read: async (response) => ({ cells: new Uint8Array(await response.arrayBuffer()) }),
     patch({ cells }, changes) {
-      for (const { grid } of changes) if (grid.start / 2 + grid.cells.length <= cells.length) cells.set(grid.cells, grid.start / 2);
+      for (const { grid } of changes) {
+        const offset = grid.start / 2;
+        if (offset + grid.cells.length <= cells.length) cells.set(grid.cells, offset);
+      }
       return { cells };
     },
   });

@@ -1,6 +1,6 @@
 // One task: its attempts side by side, and the output of one of them.
 import { html, useEffect, useRef, useState } from "../vendor/preact.js";
-import { pathOf, request, urlOf, useData } from "../api.js";
+import { isFinal, pathOf, request, urlOf, useData } from "../api.js";
 import { Chips, Field, Toggle } from "../controls.js";
 import { bytes, capital, duration, plural, sum } from "../format.js";
 import { isVisible } from "../live.js";
@@ -16,15 +16,24 @@ const BLOCKS_MAX = 2000;
 const ATTEMPTS_MAX = 10;
 const DRAW_MS = 100;
 const POLL_MS = 500;
+const POLL_MS_MAX = 3000;
 const TIMEOUT_MS = 10000;
+const STREAMS = [
+  ["", "Both"],
+  ["stdout", "stdout"],
+  ["stderr", "stderr"],
+];
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** Yield the events of one response. EventSource would hide the text of errors. */
 async function* eventsIn(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = "", part; !(part = await reader.read()).done; ) {
-    const messages = (rest + part.value).split("\n\n");
+  let rest = "";
+  while (true) {
+    const { done, value } = await reader.read();
+    if (done) return;
+    const messages = (rest + value).split("\n\n");
     rest = messages.pop();
     for (const message of messages) {
       const [, id, data] = message.match(/^(?:id: (\S+)|event: end)\ndata: (.*)$/s) ?? [];
@@ -35,8 +44,9 @@ async function* eventsIn(response) {
 
 /** Ask for new output while `mayGrow`. A stream would use up one of the six connections of the browser. */
 async function* eventsOf(path, stop, mayGrow) {
-  for (let lastId = "", beganMs; !stop.aborted; await sleep(Math.min(3000, POLL_MS + 10 * (Date.now() - beganMs)))) {
-    beganMs = Date.now();
+  let lastId = "";
+  while (!stop.aborted) {
+    const beganMs = Date.now();
     const isLast = !mayGrow();
     try {
       const signal = AbortSignal.any([stop, AbortSignal.timeout(TIMEOUT_MS)]);
@@ -48,23 +58,57 @@ async function* eventsOf(path, stop, mayGrow) {
       }
     } catch (error) {
       yield { error };
-      if (error.status >= 400 && error.status < 429) return;
+      if (isFinal(error)) return;
     }
+    await sleep(Math.min(POLL_MS_MAX, POLL_MS + 10 * (Date.now() - beganMs)));
   }
 }
 
 /** Add output to blocks of whole lines, and drop the oldest ones beyond a size. Return whether some were dropped. */
 function append(blocks, { stream, data }, charsMax) {
   const last = blocks.at(-1);
-  let [text, key] = last?.stream === stream ? [blocks.pop().text + data, last.key] : [data, (last?.key ?? 0) + 1];
+  const continuesLast = last?.stream === stream;
+  let text = continuesLast ? blocks.pop().text + data : data;
+  let key = continuesLast ? last.key : (last?.key ?? 0) + 1;
   while (text) {
     const stop = text.length > BLOCK_CHARS ? text.lastIndexOf("\n", BLOCK_CHARS) + 1 || BLOCK_CHARS : text.length;
     blocks.push({ key: key++, stream, text: text.slice(0, stop) });
     text = text.slice(stop);
   }
   const count = blocks.length;
-  for (let chars = sum(blocks, (one) => one.text.length); chars > charsMax || blocks.length > BLOCKS_MAX; ) chars -= blocks.shift().text.length;
+  let chars = sum(blocks, (one) => one.text.length);
+  while (chars > charsMax || blocks.length > BLOCKS_MAX) chars -= blocks.shift().text.length;
   return blocks.length < count;
+}
+
+/** The id of an event has the offsets at which both streams end after it. */
+function hasOutputBefore({ id, stream, data }) {
+  const [, stdoutEnd, stderrEnd] = id.split("-").map(Number);
+  return (stream === "stdout" ? stdoutEnd : stderrEnd) > new TextEncoder().encode(data).length;
+}
+
+/**
+ * Read the last `tail` bytes of a log and what follows, until the signal `stop`.
+ * `onChange` gets {blocks, tail, isCut, error, reason}. `isCut` says that there is output before the blocks.
+ */
+async function readLog({ path, tail, stop, mayGrow, onChange }) {
+  const blocks = [];
+  const seenStreams = new Set();
+  const state = { isCut: false, tail };
+  let timer = 0;
+  const report = () => {
+    timer = 0;
+    if (!stop.aborted) onChange({ ...state, blocks: [...blocks] });
+  };
+  for await (const event of eventsOf(withQuery(path, { tail_bytes: tail }), stop, mayGrow)) {
+    if (event.data) {
+      if (!seenStreams.has(event.stream) && hasOutputBefore(event)) state.isCut = true;
+      seenStreams.add(event.stream);
+      if (append(blocks, event, 2 * tail)) state.isCut = true;
+    }
+    Object.assign(state, { error: event.error, reason: event.reason });
+    timer ||= setTimeout(report, DRAW_MS);
+  }
 }
 
 function useLog(path, tail, follows, isRunning) {
@@ -74,21 +118,7 @@ function useLog(path, tail, follows, isRunning) {
   useEffect(() => {
     if (!isVisible.value) return;
     const stop = new AbortController();
-    const [blocks, streams] = [[], new Set()];
-    let [state, timer] = [{ isCut: false, tail }, 0];
-    (async () => {
-      for await (const event of eventsOf(withQuery(path, { tail_bytes: tail }), stop.signal, () => mayGrow.current)) {
-        if (event.data) {
-          // the first event of a stream shows by its offset whether there is older output
-          const end = event.id.split("-")[event.stream === "stdout" ? 1 : 2];
-          if (!streams.has(event.stream) && end > new TextEncoder().encode(event.data).length) state.isCut = true;
-          streams.add(event.stream);
-          if (append(blocks, event, 2 * tail)) state.isCut = true;
-        }
-        Object.assign(state, { error: event.error, reason: event.reason });
-        timer ||= setTimeout(() => ((timer = 0), stop.signal.aborted || setLog({ ...state, blocks: [...blocks] })), DRAW_MS);
-      }
-    })();
+    readLog({ path, tail, stop: stop.signal, mayGrow: () => mayGrow.current, onChange: setLog });
     return () => stop.abort();
   }, [path, tail, follows, isVisible.value]);
   return log;
@@ -99,28 +129,48 @@ function GoneSince({ name }) {
   return ms && html` ${executorLink(name)} was last seen <${Time} ms=${ms} />.`;
 }
 
+function MatchCount({ blocks, wanted, isCut }) {
+  const count = sum(blocks, (block) => linesOf(block.text, wanted).length);
+  return html`<p class="muted">${plural(count, "matching line")}${isCut && " in the part that is loaded"}</p>`;
+}
+
 function Log({ path, query, attempt }) {
   const [tail, setTail] = useState(TAIL_BYTES);
   const isRunning = ["placed", "running"].includes(attempt.outcome);
   const { blocks, error, isCut, reason, tail: shown } = useLog(path, tail, !query.follow, isRunning);
   const hasOlder = isCut && shown < TAIL_BYTES_MAX;
-  const loadOlder = () => hasOlder && setTail(2 * shown);
-  const onScroll = ({ target }) => target.scrollTop < 0 && target.scrollHeight + target.scrollTop - target.clientHeight < 40 && loadOlder();
+  const loadOlder = () => setTail(2 * shown);
+  const onScroll = ({ target: { scrollTop, scrollHeight, clientHeight } }) => {
+    const isNearTop = scrollTop < 0 && scrollHeight + scrollTop - clientHeight < 40; // scrollTop is 0 at the end
+    if (isNearTop && hasOlder) loadOlder();
+  };
   const wanted = query.find ?? "";
   if (error && !blocks.length) {
-    return html`<${Empty} title="The output cannot be read">${capital(error.message)}.${error.status === 410 && html`<${GoneSince} name=${attempt.executor} />`}<//>`;
+    return html`<${Empty} title="The output cannot be read">
+      ${capital(error.message)}.${error.status === 410 && html`<${GoneSince} name=${attempt.executor} />`}
+    <//>`;
   }
+  const older = hasOlder
+    ? html`<button class="button" onClick=${loadOlder}>Load older output</button>`
+    : "Download the log to see older output.";
   return html`<${Note}>${error && `The output stops here: ${error.message}`}<//>
-    ${wanted && html`<p class="muted">${plural(sum(blocks, (one) => linesOf(one.text, wanted).length), "matching line")}${isCut && " in the part that is loaded"}</p>`}
+    ${wanted && html`<${MatchCount} blocks=${blocks} wanted=${wanted} isCut=${isCut} />`}
     <${Terminal} wraps=${!query.wrap} onScroll=${onScroll}>
-      ${isCut && html`<p>${hasOlder ? html`<button class="button" onClick=${loadOlder}>Load older output</button>` : "Download the log to see older output."}</p>`}
+      ${isCut && html`<p>${older}</p>`}
       ${blocks.map((block) => html`<${Output} ...${block} wanted=${wanted} />`)}
       ${shown && !blocks.length && html`<p>${isRunning ? "No output so far." : capital(reason ?? "no output.")}</p>`}
     <//>`;
 }
 
+const usageOf = ({ cpu_s, memory_bytes }) =>
+  cpu_s === null ? "unknown" : `${duration(1000 * cpu_s)}, ${bytes(memory_bytes)}`;
+const endOf = ({ reason, exit_code }) => reason || (exit_code !== null && `exit code ${exit_code}`);
+
 function Attempts({ attempts, chosen }) {
-  const link = (one) => html`<a data-row href=${here({ group: one.group, task: chosen.index, attempt: one.attempt })} aria-current=${one.attempt === chosen.attempt}>Attempt ${one.attempt}</a>`;
+  const link = ({ group, attempt }) =>
+    html`<a data-row href=${here({ group, task: chosen.index, attempt })} aria-current=${attempt === chosen.attempt}>
+      Attempt ${attempt}
+    </a>`;
   const measured = (one, text) => (one.ended_at_ms ? text : "–");
   const columns = [
     ["Attempt", "w2", link],
@@ -128,27 +178,39 @@ function Attempts({ attempts, chosen }) {
     ["Executor", "w2 wide", (one) => executorLink(one.executor)],
     ["Started", "w2 number muted wide", (one) => html`<${Time} ms=${one.started_at_ms} />`],
     ["Took", "w2 number wide", (one) => measured(one, duration(one.duration_ms))],
-    ["CPU, memory", "w4 number wide", (one) => measured(one, one.cpu_s === null ? "unknown" : `${duration(1000 * one.cpu_s)}, ${bytes(one.memory_bytes)}`)],
-    ["End", "wrap", (one) => html`<code>${one.reason || (one.exit_code !== null && `exit code ${one.exit_code}`)}</code>`],
+    ["CPU, memory", "w4 number wide", (one) => measured(one, usageOf(one))],
+    ["End", "wrap", (one) => html`<code>${endOf(one)}</code>`],
   ];
   return html`<${Table} label="Attempts" columns=${columns} rows=${attempts} id=${(one) => one.attempt} />`;
 }
 
 function Task({ job, group, index, query }) {
-  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), { topics: [`grid:${job.id}/${group.name}`] });
+  const answer = useData(pathOf("jobs", job.id, `tasks/${group.name}/${index}`), {
+    topics: [`grid:${job.id}/${group.name}`],
+  });
   return loaded(answer, ({ task, attempts, missing }) => {
     const attempt = attempts.find((one) => `${one.attempt}` === query.attempt) ?? attempts.at(-1) ?? task;
     if (!attempts.length && !["succeeded", "failed"].includes(task.state)) {
-      return html`<${Empty} title="Task ${group.name}/${index} has not run">It is ${task.state}. ${capital(task.reason)}<//>`;
+      return html`<${Empty} title="Task ${group.name}/${index} has not run">
+        It is ${task.state}. ${capital(task.reason)}
+      <//>`;
     }
-    const path = withQuery(pathOf("jobs", job.id, "logs"), { group: group.name, task: index, attempt: attempt.attempt, stream: query.stream });
+    const path = withQuery(pathOf("jobs", job.id, "logs"), {
+      group: group.name,
+      task: index,
+      attempt: attempt.attempt,
+      stream: query.stream,
+    });
     const shown = attempts.filter((one, at) => one === attempt || at >= attempts.length - ATTEMPTS_MAX);
+    const whyMissing = Object.values(missing).slice(0, 3);
     return html`${task.item && html`<p class="muted">Item <code>${task.item}</code></p>`}
       ${shown.length > 0 && html`<${Attempts} attempts=${shown} chosen=${{ index, attempt: attempt.attempt }} />`}
-      <${Note}>${Object.keys(missing).length > 0 && `Measurements are missing: ${Object.values(missing).slice(0, 3).join("; ")}.`}<//>
+      <${Note}>${whyMissing.length > 0 && `Measurements are missing: ${whyMissing.join("; ")}.`}<//>
       <div class="toolbar">
-        <${Chips} name="stream" label="Stream" options=${[["", "Both"], ["stdout", "stdout"], ["stderr", "stderr"]]} />
-        <${Field} name="find" label="Find lines" /><${Toggle} name="follow" label="Follow" /><${Toggle} name="wrap" label="Wrap" />
+        <${Chips} name="stream" label="Stream" options=${STREAMS} />
+        <${Field} name="find" label="Find lines" />
+        <${Toggle} name="follow" label="Follow" />
+        <${Toggle} name="wrap" label="Wrap" />
         <a class="button last" href=${urlOf(path)} download="${job.id}-${group.name}-${index}.log">Download</a>
       </div>
       <${Log} key=${path} path=${path} query=${query} attempt=${attempt} />`;
@@ -158,14 +220,19 @@ function Task({ job, group, index, query }) {
 export function Logs({ job, query }) {
   const group = useGroup(job, query);
   const hadFailures = useRef(group?.failed).current;
-  const path = group && hadFailures && !query.task && withQuery(pathOf("jobs", job.id, "tasks"), { group: group.name, state: "failed", page_size: 1 });
-  const failed = useData(path);
+  const showsFirstFailure = group && hadFailures && !query.task;
+  const filter = { group: group?.name, state: "failed", page_size: 1 };
+  const failed = useData(showsFirstFailure && withQuery(pathOf("jobs", job.id, "tasks"), filter));
+  const isLoading = showsFirstFailure && !failed.data && !failed.error;
   if (!group || (query.group && query.group !== group.name)) return html`<${NoTasks} job=${job} />`;
   const index = countIn(query.task ?? failed.data?.tasks[0]?.index);
   return html`<div class="toolbar">
       <${GroupSelect} job=${job} group=${group} />
-      <label class="toggle">Task <${Field} name="task" label="Task" type="number" required min="0" max=${group.total - 1} value=${index} also=${{ group: group.name, attempt: "" }} /></label>
+      <label class="toggle">
+        Task <${Field} name="task" label="Task" type="number" required min="0" max=${group.total - 1}
+          value=${index} also=${{ group: group.name, attempt: "" }} />
+      </label>
       <span class="last"><${Command} text="tiflow job logs ${job.id} --task ${group.name}/${index}" /></span>
     </div>
-    ${path && !failed.data && !failed.error ? html`<${Loading} />` : html`<${Task} job=${job} group=${group} index=${index} query=${query} />`}`;
+    ${isLoading ? html`<${Loading} />` : html`<${Task} job=${job} group=${group} index=${index} query=${query} />`}`;
 }

@@ -13,39 +13,57 @@ import { Tasks } from "./tasks.js";
 import { Timeline } from "./timeline.js";
 
 const ID = /^[A-Za-z0-9][\w.-]{0,127}$/;
+const LIMIT_KEY = /_ms$|_bytes$|^max_|^open_files$|^nice$/;
 
 function Events({ job, query }) {
-  const answer = useData(withQuery(pathOf("jobs", job.id, "events"), { page_token: query.page }), { topics: [`job:${job.id}`] });
+  const answer = useData(withQuery(pathOf("jobs", job.id, "events"), { page_token: query.page }), {
+    topics: [`job:${job.id}`],
+  });
   const columns = [
     ["Time", "w6 muted wrap", (event) => absolute(event.at_ms)],
     ["Event", "w3", (event) => html`<b>${capital(event.kind)}</b>`],
     ["Details", "wrap", (event) => event.message],
     ["By", "w4 muted wide", (event) => event.by || "tiflow"],
   ];
-  return loaded(answer, (page) => html`<${Note}>${capital(page.warning)}<//>
-    <${Table} label="Events" columns=${columns} rows=${page.events} /><${Pager} next=${page.next_page_token} />`);
+  return loaded(
+    answer,
+    (page) => html`<${Note}>${capital(page.warning)}<//>
+      <${Table} label="Events" columns=${columns} rows=${page.events} />
+      <${Pager} next=${page.next_page_token} />`,
+  );
 }
 
-/** A limit of 0 means that there is none. */
+function isEmpty(key, value) {
+  if (value === 0) return LIMIT_KEY.test(key); // a limit of 0 means that there is none
+  return !value || (typeof value === "object" && Object.keys(value).length === 0);
+}
+
 function withoutEmpty(value) {
   if (Array.isArray(value)) return value.map(withoutEmpty);
   if (!value || typeof value !== "object") return value;
-  const isEmpty = (key, one) => (one === 0 ? /_ms$|_bytes$|^max_|^open_files$|^nice$/.test(key) : !one || JSON.stringify(one).match(/^(\[]|{})$/));
   const entries = Object.entries(value).map(([key, one]) => [key, withoutEmpty(one)]);
   return Object.fromEntries(entries.filter(([key, one]) => !isEmpty(key, one)));
 }
 
+function decodeConfig(base64) {
+  const utf8 = Uint8Array.from(atob(base64), (one) => one.charCodeAt(0));
+  return JSON.parse(new TextDecoder().decode(utf8));
+}
+
+const withMutedKeys = (json) =>
+  json.split(/^( *"[^"\n]*":)/m).map((part, at) => (at % 2 ? html`<span class="muted">${part}</span>` : part));
+
 function Spec({ job }) {
   const answer = useData(withQuery(pathOf("jobs", job.id), { include_config: true }), { everyMs: 10000 });
   return loaded(answer, ({ spec, config }) => {
-    const decoded = config && JSON.parse(new TextDecoder().decode(Uint8Array.from(atob(config), (one) => one.charCodeAt(0))));
-    const text = JSON.stringify({ ...(config && { config: decoded }), ...withoutEmpty(spec) }, null, 2);
-    const parts = text.split(/^( *"[^"\n]*":)/m).map((part, at) => (at % 2 ? html`<span class="muted">${part}</span>` : part));
-    return html`<p class="muted">Items and empty values are left out. Environment variables and passwords are masked. <${Copy} text=${text} name="the spec" /></p>
-      <pre class="card padded">${parts}</pre>`;
+    const text = JSON.stringify({ ...(config && { config: decodeConfig(config) }), ...withoutEmpty(spec) }, null, 2);
+    const hint = "Items and empty values are left out. Environment variables and passwords are masked.";
+    return html`<p class="muted">${hint} <${Copy} text=${text} name="the spec" /></p>
+      <pre class="card padded">${withMutedKeys(text)}</pre>`;
   });
 }
 
+/** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
   { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
@@ -56,26 +74,38 @@ const TABS = [
   { tab: "spec", view: Spec },
 ];
 
+function Tabs({ job, current }) {
+  const counts = countsOf(job);
+  const link = ({ tab, count = "" }) =>
+    html`<a href=${href("jobs", job.id, { tab })} aria-current=${tab === current.tab && "page"}>
+      ${capital(tab || "overview")}${counts[count] > 0 && html` <span>${number(counts[count])}</span>`}
+    </a>`;
+  return html`<nav class="tabs" aria-label="Job">
+    ${TABS.map(link)}
+    ${current.command && html`<${Command} text="tiflow job ${current.command} ${job.id}" />`}
+  </nav>`;
+}
+
+function Byline({ job, specs }) {
+  const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
+  const work = specs.length === 1 && (specs[0].work.argv?.join(" ") ?? specs[0].work.function);
+  const labels = Object.entries(job.labels).map((pair) => pair.join("="));
+  return html`<p class="byline">
+    ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
+    <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
+    <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
+  </p>`;
+}
+
 function Body({ job, query }) {
   const current = TABS.find((one) => one.tab === query.tab) ?? TABS[0];
-  const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
-  const groups = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
-  const work = groups.length === 1 && (groups[0].work.argv?.join(" ") ?? groups[0].work.function);
-  const counts = countsOf(job);
-  return html`<p class="byline">
-      ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
-      <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
-      <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
-      ${Object.entries(job.labels).map((pair) => html`<a class="tag" href=${href("jobs", "", { label: pair.join("=") })}>${pair.join("=")}</a>`)}
-    </p>
-    <${Note}>${job.type === "pool" && "In a pool, exceptions go to the caller. A call that has raised one counts as succeeded here."}<//>
-    <nav class="tabs" aria-label="Job">
-      ${TABS.map((one) => html`<a href=${href("jobs", job.id, { tab: one.tab })} aria-current=${one === current && "page"}>
-        ${capital(one.tab || "overview")}${counts[one.count] > 0 && html` <span>${number(counts[one.count])}</span>`}
-      </a>`)}
-      ${current.command && html`<${Command} text="tiflow job ${current.command} ${job.id}" />`}
-    </nav>
-    <${current.view} job=${job} query=${query} specs=${groups} />`;
+  const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
+  const poolHint = "In a pool, exceptions go to the caller. A call that has raised one counts as succeeded here.";
+  return html`<${Byline} job=${job} specs=${specs} />
+    <${Note}>${job.type === "pool" && poolHint}<//>
+    <${Tabs} job=${job} current=${current} />
+    <${current.view} job=${job} query=${query} specs=${specs} />`;
 }
 
 export default function Job({ name, query }) {
@@ -86,8 +116,13 @@ export default function Job({ name, query }) {
     patch: (old, changes) => changes.reduce((job, change) => (change.job ? merged(job, change.job) : job), old),
   });
   const job = answer.data;
-  return html`<${Heading} parent="jobs" title=${name} state=${job?.state}>${job && html`<${JobActions} job=${job} />`}<//>
-    ${ID.test(name)
-      ? loaded(answer, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
-      : html`<${Empty} title="Not found">The id of a job has up to 128 letters, digits, dots, dashes and underscores.<//>`}`;
+  const content = ID.test(name)
+    ? loaded(answer, () => html`<${Body} key=${job.uid} job=${job} query=${query} />`)
+    : html`<${Empty} title="Not found">
+        The id of a job has up to 128 letters, digits, dots, dashes and underscores.
+      <//>`;
+  return html`<${Heading} parent="jobs" title=${name} state=${job?.state}>
+      ${job && html`<${JobActions} job=${job} />`}
+    <//>
+    ${content}`;
 }

@@ -3,42 +3,86 @@ import { html } from "../vendor/preact.js";
 import { pathOf, useData } from "../api.js";
 import { bytes, capital, duration, number, percent, plural, timeOfDay } from "../format.js";
 import { here, href, taskHref } from "../route.js";
-import { Icon, Name, Note, Progress, Section, Stat, State, Table, Took, countsOf, isLongRunning, loaded, shortReason } from "../ui.js";
+import {
+  Icon,
+  Name,
+  Note,
+  Progress,
+  Section,
+  Stat,
+  State,
+  Table,
+  Took,
+  countsOf,
+  isLongRunning,
+  loaded,
+  shortReason,
+} from "../ui.js";
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
 
-const stateOf = (group) => ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
+const stateOf = (group) =>
+  ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
 
-/** The groups in columns: each comes after those that it waits for. */
+const GroupCard = ({ group, after = [], isChosen }) =>
+  html`<a class="card" href=${here({ group: group.name, from: "", to: "" })} aria-current=${isChosen}
+      title=${after.length ? `After ${after.join(", ")}` : null}>
+    <span><b>${group.name}</b><${State} of=${stateOf(group)} /></span>
+    <${Progress} of=${group} />
+  </a>`;
+
+/** Put each group in a column after those that it waits for. `after` has their names, once the spec is loaded. */
+function inColumns(groups, after) {
+  const depths = new Map();
+  const depthOf = (name) => {
+    if (!depths.has(name)) {
+      const earlier = after.get(name) ?? [];
+      depths.set(name, Math.max(-1, ...earlier.map(depthOf)) + 1);
+    }
+    return depths.get(name);
+  };
+  const columns = [];
+  for (const [at, group] of groups.entries()) {
+    const depth = after.size ? depthOf(group.name) : at;
+    columns[depth] ??= [];
+    columns[depth].push(group);
+  }
+  return columns;
+}
+
 function Groups({ job, chosen, specs }) {
   const after = new Map(specs.map((spec) => [spec.name, spec.after.map((one) => one.group)]));
-  const depths = new Map();
-  const depthOf = (name) => depths.get(name) ?? depths.set(name, Math.max(-1, ...(after.get(name) ?? []).map(depthOf)) + 1).get(name);
-  const columns = [];
-  for (const [at, group] of job.groups.entries()) (columns[specs.length ? depthOf(group.name) : at] ??= []).push(group);
-  return html`<nav class="groups" aria-label="Groups">
-    ${columns.map((groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}
-      <div>${groups.map((group) => html`<a class="card" href=${here({ group: group.name, from: "", to: "" })} aria-current=${group === chosen}
-          title=${after.get(group.name)?.length ? `After ${after.get(group.name).join(", ")}` : null}>
-        <span><b>${group.name}</b><${State} of=${stateOf(group)} /></span><${Progress} of=${group} />
-      </a>`)}</div>`)}
-  </nav>`;
+  const card = (group) =>
+    html`<${GroupCard} group=${group} after=${after.get(group.name)} isChosen=${group === chosen} />`;
+  const column = (groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}<div>${groups.map(card)}</div>`;
+  return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
+}
+
+const Condition = ({ name, wants, removes, leaves }) =>
+  html`<${State} of=${removes && !leaves ? "failed" : "succeeded"}>
+    ${name === "connected" ? "to be connected and healthy" : wants}
+  <//>`;
+
+function Conditions({ filters }) {
+  const columns = [
+    ["An executor needs", "wrap", (filter) => html`<${Condition} ...${filter} />`],
+    ["Excluded", "w2 number", (filter) => number(filter.removes)],
+    ["Left", "w2 number", (filter) => number(filter.leaves)],
+  ];
+  const rows = filters.filter((one) => one.leaves || one.removes);
+  return html`<${Table} label="Conditions" columns=${columns} rows=${rows} />`;
 }
 
 function Explanation({ job, group }) {
   const answer = useData(pathOf("jobs", job.id, "explain"), { topics: [`job:${job.id}`], everyMs: 3000 });
   return loaded(answer, ({ groups }) => {
     const one = groups.find((each) => each.group === group?.name) ?? groups[0];
-    const columns = [
-      ["An executor needs", "wrap", (filter) => html`<${State} of=${filter.removes && !filter.leaves ? "failed" : "succeeded"}>${filter.name === "connected" ? "to be connected and healthy" : filter.wants}<//>`],
-      ["Excluded", "w2 number", (filter) => number(filter.removes)],
-      ["Left", "w2 number", (filter) => number(filter.leaves)],
-    ];
-    return one && html`<p><b>${one.group}:</b> ${shortReason(one.summary)}</p>
-      ${!one.held && one.executors > 0 && html`<${Table} label="Conditions" columns=${columns} rows=${one.filters.filter((each) => each.leaves || each.removes)} />`}`;
+    if (!one) return null;
+    return html`<p><b>${one.group}:</b> ${shortReason(one.summary)}</p>
+      ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}`;
   });
 }
 
@@ -59,31 +103,55 @@ function Members({ job }) {
     ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],
   ];
   if (!job.members) return html`<${Note}>Unknown: only a leader knows the members.<//>`;
-  return paged(job.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })), (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`);
+  return paged(
+    job.members.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true })),
+    (rows) => html`<${Table} label="Members" columns=${columns} rows=${rows} id=${(one) => one.name} />`,
+  );
+}
+
+function Stats({ job, counts }) {
+  const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
+  const failed = html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`;
+  return html`<dl class="card stats compact">
+    <${Stat} label="Succeeded" value=${number(counts.succeeded)}>
+      of ${plural(counts.total, isLongRunning(job) ? "member" : "task")}
+    <//>
+    <${Stat} label="Failed" value=${failed}>${percent(counts.failed, counts.total)}<//>
+    <${Stat} label="Placed or running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>
+    <${Stat} label="Took" value=${html`<${Took} job=${job} />`}>
+      ${job.ended_at_ms ? `until ${timeOfDay(job.ended_at_ms)}` : "so far"}
+    <//>
+    <${Stat} label="CPU time" value=${counts.cpu_s ? duration(1000 * counts.cpu_s) : "–"}>
+      ${memory > 0 && `${bytes(memory)} peak memory`}
+    <//>
+  </dl>`;
+}
+
+function TaskSection({ job, group, query, specs }) {
+  const tableLink = html`<a href=${href("jobs", job.id, { tab: "tasks", group: group.name })}>As a table</a>`;
+  return html`<${Section} title="Tasks" aside=${tableLink}>
+    ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} specs=${specs} />`}
+    <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
+  <//>`;
 }
 
 export function Summary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
-  const memory = Math.max(0, ...job.groups.map((one) => one.memory_bytes));
   const hasMembers = isLongRunning(job);
-  const why = job.waiting ? html`<${Explanation} job=${job} group=${group} />` : html`<${Note}>Unknown: only a leader knows it.<//>`;
+  const isBatch = !hasMembers && job.type !== "pool";
+  const showsError = job.error && (!counts.failed || counts.canceled > 0);
+  const why = job.waiting
+    ? html`<${Explanation} job=${job} group=${group} />`
+    : html`<${Note}>Unknown: only a leader knows it.<//>`;
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
-  return html`${job.error && (!counts.failed || counts.canceled > 0) && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
-    <dl class="card stats compact">
-      <${Stat} label="Succeeded" value=${number(counts.succeeded)}>of ${plural(counts.total, hasMembers ? "member" : "task")}<//>
-      <${Stat} label="Failed" value=${html`<span class=${counts.failed ? "error" : ""}>${number(counts.failed)}</span>`}>${percent(counts.failed, counts.total)}<//>
-      <${Stat} label="Placed or running" value=${number(counts.running)}>${number(counts.waiting)} waiting<//>
-      <${Stat} label="Took" value=${html`<${Took} job=${job} />`}>${job.ended_at_ms ? `until ${timeOfDay(job.ended_at_ms)}` : "so far"}<//>
-      <${Stat} label="CPU time" value=${counts.cpu_s ? duration(1000 * counts.cpu_s) : "–"}>${memory > 0 && `${bytes(memory)} peak memory`}<//>
-    </dl>
+  return html`
+    ${showsError && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
+    <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
     ${counts.failed > 0 && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
-    ${!hasMembers && job.type !== "pool" && group && html`<${Section} title="Tasks" aside=${html`<a href=${href("jobs", job.id, { tab: "tasks", group: group.name })}>As a table</a>`}>
-      ${job.groups.length > 1 && html`<${Groups} job=${job} chosen=${group} specs=${specs} />`}
-      <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
-    <//>`}
-    ${job.started_at_ms && !hasMembers && job.type !== "pool" && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
+    ${isBatch && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
+    ${isBatch && job.started_at_ms && html`<${Section} title="Where the time went"><${TimeSpent} job=${job} /><//>`}
     ${job.started_at_ms && waits}`;
 }

@@ -7,26 +7,52 @@ import { countIn, href, taskHref, withQuery } from "../route.js";
 import { Empty, Name, State, Table, loaded } from "../ui.js";
 import { Grid } from "./grid.js";
 
-const STATES = ["failed", "running", "waiting", "succeeded", "canceled", "skipped"];
+const USUAL_STATES = ["failed", "running", "waiting", "succeeded"];
+const RARE_STATES = ["canceled", "skipped"]; // offered only if there are such tasks
 
-export const executorLink = (name) => (name ? html`<a class="quiet" href=${href("executors", name)}>${name}</a>` : "–");
+export const executorLink = (name) =>
+  name ? html`<a class="quiet" href=${href("executors", name)}>${name}</a>` : "–";
 
 /** Return the group in the URL, or the one that was most interesting when the view was opened. */
 export function useGroup(job, query) {
   const first = useRef();
   const groups = job.groups.filter((one) => one.total);
   const named = (name) => groups.find((one) => one.name === name);
-  const usual = named(first.current) ?? groups.find((one) => one.failed) ?? groups.find((one) => one.running) ?? groups[0];
+  const usual =
+    named(first.current) ?? groups.find((one) => one.failed) ?? groups.find((one) => one.running) ?? groups[0];
   first.current = usual?.name;
   return named(query.group) ?? usual;
 }
 
 export const GroupSelect = ({ job, group }) =>
-  job.groups.length > 1 && html`<${Select} name="group" label="Group" value=${group.name} also=${{ from: "", to: "", task: "", attempt: "" }}
+  job.groups.length > 1 &&
+  html`<${Select} name="group" label="Group" value=${group.name} also=${{ from: "", to: "", task: "", attempt: "" }}
     options=${job.groups.filter((one) => one.total).map((one) => [one.name])} />`;
 
 export const NoTasks = ({ job }) =>
-  html`<${Empty} title="There are no tasks to show">${job.type === "pool" && "A pool forgets its calls when their results have been read."}<//>`;
+  html`<${Empty} title="There are no tasks to show">
+    ${job.type === "pool" && "A pool forgets its calls when their results have been read."}
+  <//>`;
+
+const tookCell = ({ duration_ms, missing }) =>
+  duration_ms !== null || missing ? html`<span title=${missing}>${duration(duration_ms)}</span>` : "–";
+const itemCell = ({ item, reason }) =>
+  html`<code title="${item} ${reason}">${item} <span class="muted">${reason}</span></code>`;
+
+function TaskTable({ job, tasks }) {
+  if (!tasks.length) return html`<${Empty} title="No task matches">Choose another state, or zoom out.<//>`;
+  const nameCell = ({ group, index }) =>
+    html`<${Name} href=${taskHref(job.id, group, index)} text="${group}/${index}" />`;
+  const columns = [
+    ["Task", "w4", nameCell],
+    ["State", "w3", (task) => html`<${State} of=${task.state} />`],
+    ["Executor", "w3", (task) => executorLink(task.executor)],
+    ["Attempt", "w2 number wide", (task) => task.attempt || "–"],
+    ["Took", "w3 number wide", tookCell],
+    ["Item and reason", "wide", itemCell],
+  ];
+  return html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${(task) => task.index} />`;
+}
 
 export function Tasks({ job, query }) {
   const group = useGroup(job, query);
@@ -37,22 +63,19 @@ export function Tasks({ job, query }) {
     page_size: 50,
     page_token: query.page,
   };
-  const answer = useData(group && withQuery(pathOf("jobs", job.id, "tasks"), filter), { topics: [`grid:${job.id}/${group?.name}`], keeps: true });
+  const answer = useData(group && withQuery(pathOf("jobs", job.id, "tasks"), filter), {
+    topics: [`grid:${job.id}/${group?.name}`],
+    keeps: true,
+  });
   if (!group) return html`<${NoTasks} job=${job} />`;
-  const chips = STATES.filter((state, at) => at < 4 || group[state]).map((state) => [state, capital(state), group[state]]);
-  const columns = [
-    ["Task", "w4", (task) => html`<${Name} href=${taskHref(job.id, task.group, task.index)} text="${task.group}/${task.index}" />`],
-    ["State", "w3", (task) => html`<${State} of=${task.state} />`],
-    ["Executor", "w3", (task) => executorLink(task.executor)],
-    ["Attempt", "w2 number wide", (task) => task.attempt || "–"],
-    ["Took", "w3 number wide", (task) => (task.duration_ms !== null || task.missing ? html`<span title=${task.missing}>${duration(task.duration_ms)}</span>` : "–")],
-    ["Item and reason", "wide", (task) => html`<code title="${task.item} ${task.reason}">${task.item} <span class="muted">${task.reason}</span></code>`],
-  ];
+  const states = [...USUAL_STATES, ...RARE_STATES.filter((state) => group[state])];
+  const chips = states.map((state) => [state, capital(state), group[state]]);
+  const showPage = (page) =>
+    html`<${TaskTable} job=${job} tasks=${page.tasks} /><${Pager} next=${page.next_page_token} />`;
   return html`<div class="toolbar">
-      <${GroupSelect} job=${job} group=${group} /><${Chips} name="state" label="State" options=${[["", "All", group.total], ...chips]} />
+      <${GroupSelect} job=${job} group=${group} />
+      <${Chips} name="state" label="State" options=${[["", "All", group.total], ...chips]} />
     </div>
     <${Grid} key=${group.name} job=${job} group=${group} query=${query} />
-    ${loaded(answer, ({ tasks, next_page_token }) => html`
-      ${tasks.length ? html`<${Table} label="Tasks" columns=${columns} rows=${tasks} id=${(task) => task.index} />` : html`<${Empty} title="No task matches">Choose another state, or zoom out.<//>`}
-      <${Pager} next=${next_page_token} />`)}`;
+    ${loaded(answer, showPage)}`;
 }

@@ -10,14 +10,16 @@ import { JOB_COLUMNS, NoJobs } from "./overview.js";
 
 const ROWS = 50;
 const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
-const STATES = new Map(Object.entries({
-  running: ["Running", "Pausing", "Canceling"],
-  waiting: ["Created"],
-  paused: ["Paused"],
-  failed: ["Failed"],
-  canceled: ["Canceled"],
-  finished: ["Finished"],
-}));
+const STATES = new Map(
+  Object.entries({
+    running: ["Running", "Pausing", "Canceling"],
+    waiting: ["Created"],
+    paused: ["Paused"],
+    failed: ["Failed"],
+    canceled: ["Canceled"],
+    finished: ["Finished"],
+  }),
+);
 const HOURS = { "Last hour": 1, "Last 24 hours": 24, "Last 7 days": 168 };
 
 function useJobs({ state, page, q, project, type, label, schedule, since, until }) {
@@ -39,21 +41,31 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until 
     patch(list, changes) {
       const rows = new Map(list.jobs.map((job) => [job.uid, job]));
       for (const { job } of changes.filter((one) => one.job)) {
+        const isOlder = job.uid < list.jobs[0]?.uid;
         if (rows.has(job.uid)) rows.set(job.uid, merged(rows.get(job.uid), job));
-        else if (showsNewest && rows.size < 2 * ROWS && !(job.uid < list.jobs[0]?.uid)) rows.set(job.uid, job);
+        else if (showsNewest && rows.size < 2 * ROWS && !isOlder) rows.set(job.uid, job);
       }
       const deleted = new Set(changes.map((one) => one.deleted_job));
-      const jobs = [...rows.values()].filter((job) => !deleted.has(job.id) && (STATES.get(state)?.includes(job.state) ?? true));
+      const jobs = [...rows.values()].filter(
+        (job) => !deleted.has(job.id) && (STATES.get(state)?.includes(job.state) ?? true),
+      );
       return { ...list, jobs: jobs.sort((a, b) => b.uid - a.uid) };
     },
   });
 }
 
+const ScheduleFilter = ({ name }) =>
+  html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${name.slice(0, 24)} ×</a>`;
+
 function Filters({ query, list }) {
-  const projects = useData("projects").data?.projects ?? [];
+  const projects = useData("projects").data?.projects.map((one) => [one.name]) ?? [];
   const isFiltered = ["q", "label", "project", "type", "since", "schedule"].some((name) => query[name]);
-  const count = (states) => (list && !isFiltered ? sum(states, (state) => list.counts[state]) : null); // counts are of all jobs
-  const chips = [["", [...STATES.values()].flat()], ...STATES].map(([key, states]) => [key, capital(key || "all"), count(states)]);
+  // the counts are of all jobs, so they do not apply to a filtered list
+  const count = (states) => (list && !isFiltered ? sum(states, (state) => list.counts[state]) : null);
+  const chips = [
+    ["", "All", count([...STATES.values()].flat())],
+    ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
+  ];
   const types = new Set(["command", "python", "pool", ...(list?.jobs ?? []).map((job) => job.type)]);
   const minuteMs = now.peek() - (now.peek() % 60000);
   const times = new Map(Object.entries(HOURS).map(([text, hours]) => [`${minuteMs - hours * 3600000}`, text]));
@@ -62,12 +74,29 @@ function Filters({ query, list }) {
     <div class="toolbar">
       <${Field} name="q" label="Filter by id" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
-      <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects.map((one) => [one.name])]} />
+      <${Select} name="project" label="Project" options=${[["", "Any project"], ...projects]} />
       <${Select} name="type" label="Type" options=${[["", "Any type"], ...[...types].map((one) => [one])]} />
       <${Select} name="since" label="Submitted" options=${[["", "Any time"], ...times]} />
-      ${query.schedule && html`<a class="button" href=${here({ schedule: "", page: "" })}>Runs of ${query.schedule.slice(0, 24)} ×</a>`}
+      ${query.schedule && html`<${ScheduleFilter} name=${query.schedule} />`}
     </div>`;
 }
+
+const NoMatch = ({ hasOlder }) =>
+  html`<${Empty} title=${hasOlder ? "No match yet; older jobs are not searched" : "No job matches"}>
+    <a href="#/jobs">Clear the filters</a>
+  <//>`;
+
+const SelectionBar = ({ jobs, query }) =>
+  html`<div class="selection">
+    <b>${jobs.length} selected</b>
+    ${query.until && html`<span class="muted">New jobs are hidden</span>`}
+    <${Orders} jobs=${jobs} isList />
+    <a class="button" href=${here(noSelection(query))}>Clear</a>
+  </div>`;
+
+const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`;
+const describeCount = ({ jobs, total }) =>
+  total > jobs.length ? `${jobs.length} of ${plural(total, "job")}` : plural(jobs.length, "job");
 
 function List({ query, list }) {
   const ids = query.selected?.split(" ") ?? [];
@@ -80,25 +109,22 @@ function List({ query, list }) {
   const box = (label, jobs) => {
     const checked = jobs.every((job) => selected.includes(job));
     const onChange = () => select([...selected.filter((job) => !jobs.includes(job)), ...(checked ? [] : jobs)]);
-    return html`<label><input type="checkbox" checked=${checked} onChange=${onChange} />${unseen(`Select ${label}`)}</label>`;
+    return html`<label>
+      <input type="checkbox" checked=${checked} onChange=${onChange} />${unseen(`Select ${label}`)}
+    </label>`;
   };
   const columns = [
     [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])],
     ...JOB_COLUMNS.slice(0, 3),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
-    ["Waits for", "w5 muted wide wrap small", (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`],
+    ["Waits for", "w5 muted wide wrap small", reasonCell],
     ...JOB_COLUMNS.slice(3),
   ];
+  const table = html`<${Table} label="Jobs" columns=${columns} rows=${list.jobs} id=${(job) => job.uid} />`;
   return html`<${Note}>${capital(list.warning)}<//>
-    ${list.jobs.length
-      ? html`<${Table} label="Jobs" columns=${columns} rows=${list.jobs} id=${(job) => job.uid} />`
-      : html`<${Empty} title=${list.next_page_token ? "No match yet; older jobs are not searched" : "No job matches"}><a href="#/jobs">Clear the filters</a><//>`}
-    <${Pager} next=${list.next_page_token} nextText="Older">${list.total > list.jobs.length && `${list.jobs.length} of `}${plural(Math.max(list.total, list.jobs.length), "job")}<//>
-    ${(selected.length > 0 || query.until) && html`<div class="selection">
-      <b>${selected.length} selected</b>${query.until && html`<span class="muted">New jobs are hidden</span>`}
-      <${Orders} jobs=${selected} isList />
-      <a class="button" href=${here(noSelection(query))}>Clear</a>
-    </div>`}`;
+    ${list.jobs.length ? table : html`<${NoMatch} hasOlder=${Boolean(list.next_page_token)} />`}
+    <${Pager} next=${list.next_page_token} nextText="Older">${describeCount(list)}<//>
+    ${(selected.length > 0 || query.until) && html`<${SelectionBar} jobs=${selected} query=${query} />`}`;
 }
 
 export default function Jobs({ query }) {
@@ -106,5 +132,8 @@ export default function Jobs({ query }) {
   const state = STATES.get(query.state)?.[0];
   return html`<${Heading} title="Jobs" command="tiflow job list${state ? ` --state ${state}` : ""}" />
     <${Filters} query=${query} list=${answer.data} />
-    ${loaded(answer, (list) => (list.jobs.length || sum(Object.values(list.counts)) ? html`<${List} query=${query} list=${list} />` : html`<${NoJobs} />`))}`;
+    ${loaded(answer, (list) => {
+      const hasJobs = list.jobs.length > 0 || sum(Object.values(list.counts)) > 0;
+      return hasJobs ? html`<${List} query=${query} list=${list} />` : html`<${NoJobs} />`;
+    })}`;
 }

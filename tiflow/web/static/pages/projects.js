@@ -5,44 +5,74 @@ import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
 import { number, percent, plural, sum } from "../format.js";
 import { href } from "../route.js";
-import { Bar, Empty, Heading, Name, Table, loaded } from "../ui.js";
+import { Empty, Heading, Meter, Name, Table, loaded } from "../ui.js";
 
-const SETTINGS = { slots_max: "Running tasks", tasks_max: "Waiting tasks", jobs_max: "Active jobs", weight: "Weight" };
+const SETTINGS = {
+  slots_max: "Running tasks",
+  tasks_max: "Waiting tasks",
+  jobs_max: "Active jobs",
+  weight: "Weight",
+};
 
 const edit = (project) =>
   confirm({
     title: `Quotas of ${project.name}`,
-    text: `It has ${plural(project.jobs, "active job")}. A quota of 0 means unlimited. A lower quota stops no running task.`,
+    text:
+      `It has ${plural(project.jobs, "active job")}. ` +
+      "A quota of 0 means unlimited. A lower quota stops no running task.",
     verb: "Save",
-    fields: Object.entries(SETTINGS).map(([name, label]) => ({ name, label, type: "number", min: +(name === "weight"), required: true, defaultValue: project[name] })),
+    fields: Object.entries(SETTINGS).map(([name, label]) => ({
+      name,
+      label,
+      type: "number",
+      min: name === "weight" ? 1 : 0,
+      required: true,
+      defaultValue: project[name],
+    })),
     async run(values) {
-      const changed = Object.keys(SETTINGS).filter((name) => +values[name] !== project[name]);
-      await send("PUT", pathOf("projects", project.name), Object.fromEntries(changed.map((name) => [name, +values[name]])));
+      const entered = Object.keys(SETTINGS).map((name) => [name, Number(values[name])]);
+      const changed = entered.filter(([name, value]) => value !== project[name]);
+      await send("PUT", pathOf("projects", project.name), Object.fromEntries(changed));
       return `Saved the quotas of ${project.name}`;
     },
   });
 
-const ofQuota = (used, quota) => html`${number(used)}${quota > 0 && html`<span class="muted"> of ${number(quota)}</span>`}`;
+const ofQuota = (used, quota) =>
+  html`${number(used)}${quota > 0 && html`<span class="muted"> of ${number(quota)}</span>`}`;
+
+const share = (tone, part, total) =>
+  html`<${Meter} parts=${{ [tone]: part }} total=${total}>${percent(part, total)}<//>`;
+const weightOf = (project) => (project.running || project.waiting ? project.weight : 0);
+const editButton = (project) => html`<${Action} text="Edit" of=${project.name} onClick=${() => edit(project)} />`;
+
+const OnlyOneProject = () =>
+  html`<${Empty} title="Share the cluster between teams" command="tiflow project set research --weight 2">
+    Each project has its own quotas and its share of the slots.
+  <//>`;
+
+function List({ projects }) {
+  const running = sum(projects, (one) => one.running);
+  const weights = sum(projects, weightOf);
+  const columns = [
+    ["Project", "", (one) => html`<${Name} href=${href("jobs", "", { project: one.name })} text=${one.name} />`],
+    ["Running", "w3 number wrap", (one) => ofQuota(one.running, one.slots_max)],
+    ["Waiting", "w3 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
+    ["Jobs", "w2 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
+    ["Weight", "w1 number wide", (one) => one.weight],
+    ["Share now", "w4 wide", (one) => share("run", one.running, running)],
+    ["Fair share", "w4 wide", (one) => share("off", weightOf(one), weights)],
+    [unseen("Actions"), "w2 number buttons", editButton],
+  ];
+  const table = (rows) => html`<${Table} label="Projects" columns=${columns} rows=${rows} id=${(one) => one.name} />`;
+  const hint =
+    projects.length > 1
+      ? html`<p class="muted">The fair share is the weight of a project among those that have tasks.</p>`
+      : html`<${OnlyOneProject} />`;
+  return html`${paged(projects, table)}${hint}`;
+}
 
 export default function Projects() {
+  const answer = useData("projects", { topics: ["revision"] });
   return html`<${Heading} title="Projects" command="tiflow project list" />
-    ${loaded(useData("projects", { topics: ["revision"] }), ({ projects }) => {
-      const weightOf = (one) => (one.running || one.waiting ? one.weight : 0);
-      const [running, weights] = [sum(projects, (one) => one.running), sum(projects, weightOf)];
-      const share = (tone, part, total) => html`<span class="meter"><${Bar} parts=${{ [tone]: part }} total=${total} /><span>${percent(part, total)}</span></span>`;
-      const columns = [
-        ["Project", "", (one) => html`<${Name} href=${href("jobs", "", { project: one.name })} text=${one.name} />`],
-        ["Running", "w3 number wrap", (one) => ofQuota(one.running, one.slots_max)],
-        ["Waiting", "w3 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
-        ["Jobs", "w2 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
-        ["Weight", "w1 number wide", (one) => one.weight],
-        ["Share now", "w4 wide", (one) => share("run", one.running, running)],
-        ["Fair share", "w4 wide", (one) => share("off", weightOf(one), weights)],
-        [unseen("Actions"), "w2 number buttons", (one) => html`<${Action} text="Edit" of=${one.name} onClick=${() => edit(one)} />`],
-      ];
-      return html`${paged(projects, (rows) => html`<${Table} label="Projects" columns=${columns} rows=${rows} id=${(one) => one.name} />`)}
-        ${projects.length > 1
-          ? html`<p class="muted">The fair share is the weight of a project among those that have tasks.</p>`
-          : html`<${Empty} title="Share the cluster between teams" command="tiflow project set research --weight 2">Each project has its own quotas and its share of the slots.<//>`}`;
-    })}`;
+    ${loaded(answer, ({ projects }) => html`<${List} projects=${projects} />`)}`;
 }

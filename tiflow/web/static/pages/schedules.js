@@ -20,16 +20,21 @@ const order = (verb, name) =>
     title: `${capital(verb)} ${name}?`,
     text: ORDERS[verb],
     verb: `${capital(verb)} schedule`,
-    run: (_, key) => send("POST", pathOf("schedules", name, verb), {}, key).then(({ id }) => (id ? `Started ${id}` : `${capital(verb)}d ${name}`)),
+    async run(_, key) {
+      const { id } = await send("POST", pathOf("schedules", name, verb), {}, key);
+      return id ? `Started ${id}` : `${capital(verb)}d ${name}`;
+    },
   });
 
 function Ticks({ name, next_at_ms }) {
   const isSoon = next_at_ms && next_at_ms < now.peek() + DAY_MS;
-  const all = useData(isSoon && pathOf("schedules", name, `times?count=${TIMES_MAX}`), { everyMs: 60000 }).data?.times_ms ?? [];
+  const answer = useData(isSoon && pathOf("schedules", name, `times?count=${TIMES_MAX}`), { everyMs: 60000 });
+  const all = answer.data?.times_ms ?? [];
   const times = all.filter((ms) => ms >= next_at_ms && ms < now.peek() + DAY_MS);
   const hasMore = all.length === TIMES_MAX && all.at(-1) === times.at(-1);
   const at = (ms) => ({ left: `${(100 * Math.max(0, ms - now.peek())) / DAY_MS}%` });
-  return html`<div class="ticks" role="img" aria-label="${hasMore ? "At least " : ""}${plural(times.length, "run")} in the next 24 hours">
+  const label = `${hasMore ? "At least " : ""}${plural(times.length, "run")} in the next 24 hours`;
+  return html`<div class="ticks" role="img" aria-label=${label}>
     <div>
       ${times.map((ms) => html`<i style=${at(ms)} title=${absolute(ms)} />`)}
       ${hasMore && html`<span style=${at(times.at(-1))}>and more</span>`}
@@ -40,31 +45,46 @@ function Ticks({ name, next_at_ms }) {
 
 function Schedule(one) {
   const [last] = one.runs;
+  const button = (verb) =>
+    html`<${Action} text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
-    <div><${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} /><p class="muted"><code>${one.cron}</code> · ${one.timezone}</p></div>
+    <div>
+      <${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} />
+      <p class="muted"><code>${one.cron}</code> · ${one.timezone}</p>
+    </div>
     <${Ticks} key="${one.cron}${one.timezone}" ...${one} />
-    <div><p class="muted">Next run</p>${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}</div>
+    <div>
+      <p class="muted">Next run</p>
+      ${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}
+    </div>
     <div>
       <p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
       ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}
     </div>
-    <div class="actions">
-      ${["trigger", one.paused ? "resume" : "pause"].map((verb) => html`<${Action} text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`)}
-    </div>
+    <div class="actions">${button("trigger")}${button(one.paused ? "resume" : "pause")}</div>
     ${one.note && !one.note.startsWith("started") && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
   </li>`;
 }
 
+const NoSchedules = () =>
+  html`<${Empty} title="There are no schedules"
+      command="tiflow schedule create nightly --file job.toml --cron '30 2 * * *'">
+    A schedule runs a job file at fixed times.
+  <//>`;
+
+const NoMatch = () => html`<${Empty} title="No schedule matches"><a href="#/schedules">Clear the filter</a><//>`;
+
+function List({ schedules, query }) {
+  if (!schedules.length) return html`<${NoSchedules} />`;
+  const shown = schedules.filter((one) => one.name.includes(query.q ?? ""));
+  const list = (rows) =>
+    html`<ul class="card schedules">${rows.map((one) => html`<${Schedule} key=${one.name} ...${one} />`)}</ul>`;
+  return html`<div class="toolbar"><${Field} name="q" label="Filter by name" /></div>
+    ${shown.length ? paged(shown, list) : html`<${NoMatch} />`}`;
+}
+
 export default function Schedules({ query }) {
+  const answer = useData("schedules", { topics: ["revision"], everyMs: 60000 });
   return html`<${Heading} title="Schedules" command="tiflow schedule list" />
-    ${loaded(useData("schedules", { topics: ["revision"], everyMs: 60000 }), ({ schedules }) => {
-      const shown = schedules.filter((one) => one.name.includes(query.q ?? ""));
-      if (!schedules.length) {
-        return html`<${Empty} title="There are no schedules" command="tiflow schedule create nightly --file job.toml --cron '30 2 * * *'">A schedule runs a job file at fixed times.<//>`;
-      }
-      return html`<div class="toolbar"><${Field} name="q" label="Filter by name" /></div>
-        ${shown.length
-          ? paged(shown, (rows) => html`<ul class="card schedules">${rows.map((one) => html`<${Schedule} key=${one.name} ...${one} />`)}</ul>`)
-          : html`<${Empty} title="No schedule matches"><a href="#/schedules">Clear the filter</a><//>`}`;
-    })}`;
+    ${loaded(answer, ({ schedules }) => html`<${List} schedules=${schedules} query=${query} />`)}`;
 }
