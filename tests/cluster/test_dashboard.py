@@ -142,7 +142,7 @@ def test_stuck_jobs_are_explained_and_only_selected_ones_are_changed(person: Per
         person.sees(f"{verb} 2 jobs? stuck-c, stuck-a: 2 tasks, 0 running")
         person.chooses(f"{verb} jobs")
         expect(person.page.get_by_role("dialog")).to_have_count(0)
-        person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "Deleted 2 jobs")
+        person.sees(f"stuck-c {state}*stuck-b Waiting*stuck-a {state}" if state else "1 job")
     assert http.all("jobs?q=stuck", "jobs", "id", "state") == ["stuck-b/Created"]
 
 
@@ -159,11 +159,11 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
 
     http("POST", "jobs/twice/cancel")
     person.presses("Enter")
-    person.sees("Nothing was done: twice is canceled by now")
+    person.sees("This no longer applies: twice is canceled by now")
     http("DELETE", "jobs/twice")
     http("POST", "jobs", WAITS | {"id": "twice"})
     person.presses("Enter")
-    person.sees("Nothing was done: twice is another job by now")
+    person.sees("This no longer applies: twice is another job by now")
     person.presses("Escape")
     expect(person.main.locator("h1")).to_be_focused()
 
@@ -269,10 +269,12 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     person.presses("4")
     person.chooses(f"Hand over to {leader}")
     person.chooses("Hand over")
+    expect(person.page.get_by_role("dialog")).to_have_count(0)
     person.sees(f"{leader} Leader Address")
     person.chooses("Snapshot…")
     person.chooses("Write snapshot")
-    person.sees("The snapshot covers")
+    expect(person.page.get_by_role("dialog")).to_have_count(0)
+    assert cluster.status()[leader].snapshot_index
 
     (lines := tmp_path / "lines").write_text("before\n")
     http("POST", "jobs", {"id": "tail", "argv": ["tail", "-f", str(lines)]})

@@ -8,6 +8,7 @@ import zipfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -114,7 +115,13 @@ def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     lead(cluster, client, "m3")
     cluster.kill("m1")
     assert contents(client) == expected
-    eventually(lambda: all(path.read_bytes() == LARGE for path in files(cluster, "m3")))
+
+    def is_repaired() -> bool:
+        with suppress(FileNotFoundError):  # a temporary file was renamed just now
+            return all(path.read_bytes() == LARGE for path in files(cluster, "m3"))
+        return False
+
+    eventually(is_repaired)
 
     with pytest.raises(tiflow.PermissionDenied):
         client._masters.call(api.WriteValue(client.cluster_status().cluster_id, "name", b"value"))

@@ -86,37 +86,38 @@ async def test_after_a_revert_replaced_attempts_and_deposed_leaders_still_cannot
     async with leading(url, cluster, 1) as deposed:
         for holder in (old, worker, Holder(plain.uid, "", 3)):
             await deposed.checkpoints.put(holder, "k", b"before", WAIT_S)
-        saved = backup(engine)
-        cluster.event(first, "failed")
-        cluster.now_ms += 10_000
-        place(cluster, job, executor, attempt=2)
-        cluster.event(workers, "failed", 0, 1)  # w/0 waits for a retry
-        cluster.submit("later")
-        async with leading(url, cluster, 2) as leader:
-            await leader.checkpoints.put(new, "k", b"after", WAIT_S)
-            await leader.checkpoints.put(worker, "k/1", b"after", WAIT_S)
-            await leader.checkpoints.put(Holder(plain.uid, "", 4), "k", b"after", WAIT_S)
-            await until(lambda: leader.projector.revision == cluster.state.revision)
+    # its projector has stopped: unlike that of a real deposed leader, it would see the state of the next term
+    saved = backup(engine)
+    cluster.event(first, "failed")
+    cluster.now_ms += 10_000
+    place(cluster, job, executor, attempt=2)
+    cluster.event(workers, "failed", 0, 1)  # w/0 waits for a retry
+    cluster.submit("later")
+    async with leading(url, cluster, 2) as leader:
+        await leader.checkpoints.put(new, "k", b"after", WAIT_S)
+        await leader.checkpoints.put(worker, "k/1", b"after", WAIT_S)
+        await leader.checkpoints.put(Holder(plain.uid, "", 4), "k", b"after", WAIT_S)
+        await until(lambda: leader.projector.revision == cluster.state.revision)
 
-            restore(engine, saved)
+        restore(engine, saved)
 
-            store = Checkpoints(engine, CLUSTER, 1)
-            with pytest.raises(DatabaseReverted):
-                store.write([Write(old, "k", b"late", 7)], floor=leader.projector.revision)
-            assert await refused(leader.checkpoints, old, b"late")
-            assert await refused(leader.checkpoints, old, None), "a late deletion is refused, too"
-            assert await refused(leader.checkpoints, Holder(job.uid, "w/0", 1), b"late")
-            assert await refused(leader.checkpoints, Holder(plain.uid, "", 3), b"late")
-            fenced = Holder(job.uid, f"w/1#{cluster.state.groups[job.uid, 'w'].position}", 1)
-            verdicts = store.write([Write(fenced, "k/1", b"late", 7), Write(fenced, "k/1", None, 7)])
-            assert [type(verdict) for verdict in verdicts] == [Unavailable] * 2, "its leader was deposed"
-            await leader.checkpoints.put(new, "k", b"again", WAIT_S)
-            found = await leader.checkpoints.get(new, "k", WAIT_S)
-            assert found is not None
-            assert found.value == b"again"
-            await until(lambda: leader.projector.revision == cluster.state.revision)
-            assert "checkpoints are those of the backup" in leader.status()["note"]
-    assert set(in_database(url)) == {job.uid, plain.uid, cluster.state.jobs["later"].uid}
+        store = Checkpoints(engine, CLUSTER, 1)
+        with pytest.raises(DatabaseReverted):
+            store.write([Write(old, "k", b"late", 7)], floor=leader.projector.revision)
+        assert await refused(leader.checkpoints, old, b"late")
+        assert await refused(leader.checkpoints, old, None), "a late deletion is refused, too"
+        assert await refused(leader.checkpoints, Holder(job.uid, "w/0", 1), b"late")
+        assert await refused(leader.checkpoints, Holder(plain.uid, "", 3), b"late")
+        fenced = Holder(job.uid, f"w/1#{cluster.state.groups[job.uid, 'w'].position}", 1)
+        verdicts = store.write([Write(fenced, "k/1", b"late", 7), Write(fenced, "k/1", None, 7)])
+        assert [type(verdict) for verdict in verdicts] == [Unavailable] * 2, "its leader was deposed"
+        await leader.checkpoints.put(new, "k", b"again", WAIT_S)
+        found = await leader.checkpoints.get(new, "k", WAIT_S)
+        assert found is not None
+        assert found.value == b"again"
+        await until(lambda: leader.projector.revision == cluster.state.revision)
+        assert "checkpoints are those of the backup" in leader.status()["note"]
+assert set(in_database(url)) == {job.uid, plain.uid, cluster.state.jobs["later"].uid}
 
 
 async def test_a_leader_of_another_cluster_neither_reads_nor_writes_checkpoints(

@@ -21,6 +21,7 @@ WRITES = {
     "AddGroup",
     "CancelJob",
     "CancelTasks",
+    "CloneJob",
     "CloseGroups",
     "CreateSchedule",
     "DeleteCheckpoint",

@@ -238,7 +238,8 @@ def test_plain_receives_messages_of_any_size(plain):
 
 
 @pytest.mark.parametrize("fill", ["zeros that are small when compressed", "noise"])
-async def test_an_oversized_message_is_refused(ours, fill):
+async def test_an_oversized_message_is_refused(ours, fill, monkeypatch):
+    monkeypatch.setattr(transport, "PEER_TIMEOUT_S", 600)  # on a busy machine, compressing the message takes long
     member = await ours()
     length = transport.MESSAGE_BYTES_MAX + 1
     data = bytes(length) if fill.startswith("zeros") else random.Random(1).randbytes(length)

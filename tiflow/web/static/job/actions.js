@@ -24,16 +24,15 @@ const ORDERS = [
   },
 ];
 
-/** Read jobs again, because a dialog may have been open for hours. Throws if they no longer fit its question. */
+/** Read jobs again, because a dialog may have been open for hours. Return those that still fit its question. */
 async function unchanged(jobs, states) {
   const current = await Promise.all(jobs.map((job) => get(pathOf("jobs", job.id))));
-  for (const [at, { id, uid, state }] of current.entries()) {
-    if (uid !== jobs[at].uid) throw new Error(`nothing was done: ${id} is another job by now`);
-    if (states && !states.includes(state)) {
-      throw new Error(`nothing was done: ${id} is ${state.toLowerCase()} by now`);
-    }
-  }
-  return current;
+  const fitting = current.filter((job, at) => job.uid === jobs[at].uid && (!states || states.includes(job.state)));
+  if (fitting.length) return fitting;
+  const { id, uid, state } = current[0];
+  throw new Error(
+    `this no longer applies: ${id} is ${uid === jobs[0].uid ? state.toLowerCase() : "another job"} by now`,
+  );
 }
 
 function listNames(ids) {
@@ -63,17 +62,19 @@ function order({ verb, done, effect, states }, jobs, isList) {
     stops: () => (verb === "Cancel" ? running : 0),
     fields: verb === "Delete" ? [] : [{ label: "Reason (optional)", name: "reason", maxlength: 200 }],
     async run({ reason }) {
-      const runningNow = sum(await unchanged(jobs, states), (job) => countsOf(job).running);
-      if (verb === "Cancel" && running <= TYPED_FROM && runningNow > TYPED_FROM) {
+      const left = await unchanged(jobs, states);
+      const runningNow = sum(left, (job) => countsOf(job).running);
+      if (verb === "Cancel" && runningNow > (running > TYPED_FROM ? 2 * running : TYPED_FROM)) {
         throw new Error(`nothing was done: ${number(runningNow)} tasks are running by now; close this and ask again`);
       }
       if (verb === "Delete" && !isList) {
         await send("DELETE", pathOf("jobs", what));
         location.hash = href("jobs");
       } else {
-        await sendBulk({ verb, done, ids, reason });
+        await sendBulk({ verb, done, ids: left.map((job) => job.id), reason });
         setQuery(noSelection(route.value.query));
       }
+      if (left.length < jobs.length) return `${done} ${left.length} of ${what}; the others had changed meanwhile`;
       return `${done} ${what}`;
     },
   });
