@@ -117,9 +117,7 @@ async def test_after_a_revert_replaced_attempts_and_deposed_leaders_still_cannot
         assert found.value == b"again"
         await until(lambda: leader.projector.revision == cluster.state.revision)
         assert "checkpoints are those of the backup" in leader.status()["note"]
-
-
-assert set(in_database(url)) == {job.uid, plain.uid, cluster.state.jobs["later"].uid}
+    assert set(in_database(url)) == {job.uid, plain.uid, cluster.state.jobs["later"].uid}
 
 
 async def test_a_leader_of_another_cluster_neither_reads_nor_writes_checkpoints(
