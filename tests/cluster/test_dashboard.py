@@ -178,7 +178,7 @@ def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_clust
     http = Http(cluster.http_addresses["m1"])
     person = visit([http.address])
     person.opens("executors", "No executor can run tasks")
-    with simulated(cluster, 8):
+    with simulated(cluster, 8, niceness=0):
         http("POST", "jobs", {"id": "endless", "argv": ["true"], "count": 128})
         expect(person.main.get_by_title("alive, 16 of 16 slots")).to_have_count(8)
         person.finds_it_accessible()

@@ -111,8 +111,16 @@ def measure(jobs: int, executors: int, options: argparse.Namespace) -> list[floa
 
 
 @contextmanager
-def simulated(cluster: Cluster, count: int) -> Iterator[None]:
-    argv = ["nice", sys.executable, "-m", "tests.bench.scale.executors", "--join", cluster.master_addrs]
+def simulated(cluster: Cluster, count: int, niceness: int = 10) -> Iterator[None]:
+    argv = [
+        "nice",
+        f"-n{niceness}",
+        sys.executable,
+        "-m",
+        "tests.bench.scale.executors",
+        "--join",
+        cluster.master_addrs,
+    ]
     argv += ["--count", str(count), "--slots", "16"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "ready\n"

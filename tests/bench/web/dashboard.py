@@ -39,7 +39,7 @@ Row = tuple[str, float, float]
 def measure() -> Iterator[Row]:
     cluster = Cluster(masters=3, executors=0)
     history.write({address: cluster.data_dir(name) / "raft" for name, address in cluster.addresses.items()}, 100_000)
-    with cluster, simulated(cluster, 1_000), chromium() as browser:
+    with cluster, simulated(cluster, 1_000, niceness=0), chromium() as browser:
         leader = cluster.wait_leader()
         http, url = Http(cluster.http_addresses[leader]), f"http://{cluster.http_addresses[leader]}/#/"
         http("POST", "jobs", {"id": "million", "argv": ["true"], "count": 1_000_000})

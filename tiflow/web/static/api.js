@@ -147,7 +147,8 @@ class Source {
     const changes = body.filter((change) => topicsOf(change).some((topic) => this.topics.includes(topic)));
     if (!changes.length || revision <= this.revision) return;
     if (patch) this.missed?.push({ revision, changes });
-    if (patch && data) this.set({ data: patch(data, changes) });
+    const patched = patch && data ? patch(data, changes) : data;
+    if (patched !== data) this.set({ data: patched });
     if (!onlyPatch || !(data || this.missed)) this.loadIn();
   }
 }

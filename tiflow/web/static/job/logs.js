@@ -173,8 +173,8 @@ function Attempts({ attempts, chosen }) {
     </a>`;
   const measured = (one, text) => (one.ended_at_ms ? text : "–");
   const columns = [
-    ["Attempt", "w2", link],
-    ["Outcome", "w3", (one) => html`<${State} of=${one.outcome} />`],
+    ["Attempt", "w3", link],
+    ["State", "w3 shape", (one) => html`<${State} of=${one.outcome} />`],
     ["Executor", "w2 wide", (one) => executorLink(one.executor)],
     ["Started", "w2 number muted wide", (one) => html`<${Time} ms=${one.started_at_ms} />`],
     ["Took", "w2 number wide", (one) => measured(one, duration(one.duration_ms))],

@@ -97,7 +97,7 @@ function Status({ of }) {
 function Members({ job }) {
   const columns = [
     ["Member", "w4", (one) => html`<${Name} href=${taskHref(job.id, one.name, 0)} text=${one.name} />`],
-    ["State", "w3", (one) => html`<${State} of=${one.state} />`],
+    ["State", "w3 shape", (one) => html`<${State} of=${one.state} />`],
     ["Executor", "w3 wide", (one) => executorLink(one.executor)],
     ["Attempt", "w2 number wide", (one) => one.attempt || "–"],
     ["Status", "wrap", (one) => html`<p class="error">${one.error}</p><${Status} of=${one.status} />`],

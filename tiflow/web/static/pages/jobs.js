@@ -9,6 +9,7 @@ import { Empty, Heading, Note, Table, countsOf, loaded, shortReason } from "../u
 import { JOB_COLUMNS, NoJobs } from "./overview.js";
 
 const ROWS = 50;
+const ADDED_MAX = 5; // new rows between two reads; more would move too fast to be read
 const REQUESTS_MAX = 10; // per page; each looks at 1,000 jobs
 const STATES = new Map(
   Object.entries({
@@ -43,12 +44,13 @@ function useJobs({ state, page, q, project, type, label, schedule, since, until 
       for (const { job } of changes.filter((one) => one.job)) {
         const isOlder = job.uid < list.jobs[0]?.uid;
         if (rows.has(job.uid)) rows.set(job.uid, merged(rows.get(job.uid), job));
-        else if (showsNewest && rows.size < 2 * ROWS && !isOlder) rows.set(job.uid, job);
+        else if (showsNewest && rows.size < ROWS + ADDED_MAX && !isOlder) rows.set(job.uid, job);
       }
       const deleted = new Set(changes.map((one) => one.deleted_job));
       const jobs = [...rows.values()].filter(
         (job) => !deleted.has(job.id) && (STATES.get(state)?.includes(job.state) ?? true),
       );
+      if (jobs.length === list.jobs.length && jobs.every((job, at) => job === list.jobs[at])) return list;
       return { ...list, jobs: jobs.sort((a, b) => b.uid - a.uid) };
     },
   });
