@@ -489,22 +489,29 @@ def test_callbacks_may_submit_calls(pool: PoolExecutor):
     assert results[0].result(LONG_S) == 81
 
 
-def test_a_forked_child_cannot_use_the_pool(pool: PoolExecutor):
-    future = pool.submit(pooled.pid)
-    child = os.fork()
-    if not child:
+FORKING = """
+import os, sys, pytest, tiflow
+
+with tiflow.Client(sys.argv[1]) as client, client.executor() as pool:
+    future = pool.submit(abs, -2)
+    if not (child := os.fork()):
         try:
-            with pytest.raises(BrokenPool, match="belongs to the parent process"):
-                pool.submit(square, 2)
+            with pytest.raises(tiflow.BrokenPool, match="belongs to the parent process"):
+                pool.submit(abs, 2)
             with pytest.raises(KeyboardInterrupt), pool:
                 raise KeyboardInterrupt
             os._exit(0)
         finally:
             os._exit(1)
+    print(os.waitpid(child, 0)[1], future.result(), pool.submit(abs, -3).result())
+"""
 
-    assert os.waitpid(child, 0)[1] == 0
-    assert future.result(LONG_S)
-    assert pool.submit(square, 3).result(LONG_S) == 9
+
+def test_a_forked_child_cannot_use_the_pool(cluster):
+    env = os.environ | {"GRPC_ENABLE_FORK_SUPPORT": "0"}  # or threads of gRPC start in the child, and may abort it
+    argv = [sys.executable, "-c", FORKING, cluster.master_addrs]
+
+    assert subprocess.check_output(argv, env=env, text=True, timeout=LONG_S) == "0 2 3\n"
 
 
 def test_many_threads_may_submit_calls(pool: PoolExecutor):
