@@ -23,6 +23,7 @@ from tiflow.sched.checks import check
 from tiflow.sched.commands import (
     FORMAT,
     AddGroup,
+    AddToken,
     AnyCommand,
     AskOnce,
     BlockTasks,
@@ -47,10 +48,13 @@ from tiflow.sched.commands import (
     PruneJobs,
     PutSchedule,
     RegisterExecutor,
+    RequireAuth,
     RerunLost,
     RestoreJob,
     ResumeJob,
     RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
     RewindSchedule,
     SetFormat,
     SetHold,
@@ -65,6 +69,7 @@ from tiflow.sched.commands import (
     TriggerSchedule,
     UndrainExecutor,
     UpdateJob,
+    UseToken,
     WriteCheckpoints,
     decode_entry,
     encode_entry,
@@ -75,6 +80,7 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.model import (
     DATABASE,
     MASTERS,
+    AccessToken,
     ArchivedJob,
     Deleted,
     Drain,
@@ -291,6 +297,7 @@ class Recorder:
             self.use_framework_jobs(step)
             self.run_step(step)
         self.use_archive()
+        self.use_tokens()
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
             self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
@@ -535,6 +542,13 @@ class Recorder:
         self.propose(*(kind("job-19", reason="why") for kind in (PauseJob, ResumeJob, CancelJob)))
         self.propose(replace(self.schedule("tick"), token="new", cron="* * * * *", replaces=True))
         self.propose(submit, replace(submit, token=f"{token}1"), replace(parts[0], uid=1))
+
+    def use_tokens(self) -> None:
+        old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key")
+        new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
+        self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
+        self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
+        self.propose(RevokeCertificates("e7"), RequireAuth())
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

@@ -31,6 +31,8 @@ from tiflow.sched.commands import (
     RegisterExecutor,
     RestoreJob,
     RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
     SetHold,
     SetProject,
     SetStorage,
@@ -111,6 +113,8 @@ _ENDING = {
     ExpireExecutor,
     ExpireJob,
     PruneJobs,
+    RevokeCertificates,
+    RevokeToken,
     SetHold,  # to move the cluster to larger disks
     SetStorage,  # it releases files
     StopWorkers,

@@ -18,6 +18,7 @@ from tiflow.sched.model import (
     SCHEDULE_NAME_CHARS_MAX,
     SLOTS_MAX,
     WEIGHT_MAX,
+    AccessToken,
     ArchivedJob,
     Group,
     ItemsRead,
@@ -32,7 +33,7 @@ from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
-FORMAT: Final = 4
+FORMAT: Final = 5
 RANGES_MAX = 1_000  #: ranges of tasks in one command
 
 Token: TypeAlias = Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -499,8 +500,52 @@ class AskOnce(Record, frozen=True, tag=29):
     command: StartWorkers | StopWorkers
 
 
+class AddToken(Record, frozen=True, tag=47):
+    """Accept a token. Idempotent by its id."""
+
+    since: ClassVar[int] = 5
+
+    token: AccessToken
+
+
+class RevokeToken(Record, frozen=True, tag=48):
+    """Refuse a token, which may be known only from a file of the masters. Idempotent."""
+
+    since: ClassVar[int] = 5
+
+    token: AccessToken
+
+
+class UseToken(Record, frozen=True, tag=49):
+    """Use up a join token. Idempotent by `by`; see `AccessToken.used_by`."""
+
+    since: ClassVar[int] = 5
+
+    id: str
+    by: bytes
+
+
+class RevokeCertificates(Record, frozen=True, tag=50):
+    """Refuse all certificates with this name that were issued until now. Idempotent, apart from that time."""
+
+    since: ClassVar[int] = 5
+
+    name: str
+
+
+class RequireAuth(Record, frozen=True, tag=51):
+    """Refuse callers without an identity, which a cluster of an older release accepts until then. Idempotent."""
+
+    since: ClassVar[int] = 5
+
+
 AnyCommand: TypeAlias = (
     SubmitJob
+    | AddToken
+    | RevokeToken
+    | UseToken
+    | RevokeCertificates
+    | RequireAuth
     | CancelJob
     | DeleteJob
     | RegisterExecutor

@@ -60,6 +60,7 @@ class Draft:
     `State.commit`."""
 
     __slots__ = (
+        "access",
         "archived",
         "checkpoints",
         "closed",
@@ -101,7 +102,7 @@ class Draft:
     def __init__(self, state: State) -> None:
         self.state = state
         self.format, self.limits, self.marks = state.format, state.limits, state.marks
-        self.hold = state.hold
+        self.hold, self.access = state.hold, state.access
         self.next_placement = state.next_placement
         self.jobs: dict[str, Job] = {}
         self.groups: dict[GroupKey, Group] = {}

@@ -63,6 +63,10 @@ class ClusterLimits(Record, frozen=True):
     job_fences_max: Annotated[int, Since(3)] = 2_000
     checkpoints_max: Annotated[int, Since(3)] = 1_000_000
 
+    tokens_max: Annotated[int, Since(5)] = 5_000
+    tokens_kept_ms: Annotated[int, Since(5)] = 3_600_000  #: how long an expired or revoked token is kept, at least
+    revoked_names_max: Annotated[int, Since(5)] = 50_000
+
     events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
     event_chars_max: int = 1_000
     event_by_chars_max: int = 255

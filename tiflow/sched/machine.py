@@ -13,11 +13,13 @@ from typing import Any, TypeAlias
 from msgspec import MsgspecError, Struct
 
 from tiflow.errors import Internal, Rejected
+from tiflow.sched.access import add_token, require_auth, revoke_certificates, revoke_token, use_token
 from tiflow.sched.archive import add_archive_changes, delete_archived, import_jobs, set_storage
 from tiflow.sched.checkpoints import write_checkpoints
 from tiflow.sched.commands import (
     FORMAT,
     AddGroup,
+    AddToken,
     AnyCommand,
     AskOnce,
     BlockTasks,
@@ -40,10 +42,13 @@ from tiflow.sched.commands import (
     PruneJobs,
     PutSchedule,
     RegisterExecutor,
+    RequireAuth,
     RerunLost,
     RestoreJob,
     ResumeJob,
     RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
     RewindSchedule,
     SetFormat,
     SetHold,
@@ -58,6 +63,7 @@ from tiflow.sched.commands import (
     UnarchiveJob,
     UndrainExecutor,
     UpdateJob,
+    UseToken,
     WriteCheckpoints,
     decode_entry,
 )
@@ -250,6 +256,11 @@ HANDLERS: dict[type, Handler] = {
     UndrainExecutor: undrain_executor,
     SetFormat: _set_format,
     SetHold: set_hold,
+    AddToken: add_token,
+    RevokeToken: revoke_token,
+    UseToken: use_token,
+    RevokeCertificates: revoke_certificates,
+    RequireAuth: require_auth,
     SetLimits: _set_limits,
     MarkState: _mark_state,
     AddGroup: add_group,

@@ -348,6 +348,37 @@ class Executor(Record, frozen=True):
     location: Annotated[str, Since(2)] = ""  #: see `RegisterExecutor`
 
 
+class AccessToken(Record, frozen=True):
+    """A token of a person or a program, without its secret. Times are wall clock; 0 means never."""
+
+    id: str
+    digest: bytes  #: SHA-256 of the secret
+    name: str
+    role: str
+    projects: tuple[str, ...] = ()  #: (): all
+    by: str = ""
+    created_at_ms: Millis = 0
+    expires_at_ms: Millis = 0
+    revoked_at_ms: Millis = 0
+    used_by: bytes = b""  #: digest of the key of the executor that has joined with it
+    is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+
+
+class Access(Record, frozen=True):
+    """What the masters need to authenticate callers."""
+
+    tokens: tuple[AccessToken, ...] = ()
+    revoked_names: dict[str, Millis] = {}  #: certificates with this name are refused if they are not newer
+    revoked_revision: int = 0  #: of the last command that took rights away
+    is_required: bool = False  #: see `RequireAuth`
+
+    def token(self, id: str) -> AccessToken | None:
+        return next((one for one in self.tokens if one.id == id), None)
+
+
+NO_ACCESS = Access()
+
+
 class Failures(Record, frozen=True):
     """Recent failures of the executors with this name, across uids and incarnations."""
 

@@ -17,6 +17,8 @@ from tiflow.sched.checkpoint_table import CheckpointChange
 from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
+    NO_ACCESS,
+    Access,
     Deleted,
     Drain,
     Ended,
@@ -70,6 +72,7 @@ class Head(Record, frozen=True):
     marks: tuple[Mark, ...] = ()
     hold: Annotated[Hold | None, Since(3)] = None
     submissions_from_ms: Annotated[Millis, Since(4)] = 0
+    access: Annotated[Access, Since(5)] = NO_ACCESS
 
 
 def encode_state(state: State) -> Iterator[bytes]:

@@ -48,7 +48,7 @@ class State(Tables):
         """Write the changes of a command, with its revision as `mod_revision`."""
         revision = self.revision = max(self.revision, draft.revision)
         self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
-        self.hold, self.unarchiving = draft.hold, draft.unarchiving
+        self.hold, self.unarchiving, self.access = draft.hold, draft.unarchiving, draft.access
         self.next_placement = draft.next_placement
         if draft.submission is not None:
             self._write_submission(draft.submission)

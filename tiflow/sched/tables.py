@@ -17,6 +17,7 @@ from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     CHUNK_TASKS,
+    NO_ACCESS,
     Deleted,
     Drain,
     Ended,
@@ -60,6 +61,7 @@ class Tables:
         format: Format that all masters support.
         limits: Current limits of the cluster.
         hold: The current hold; None: there is none.
+        access: Tokens and revocations.
         digest: Digest of all applied commands.
         marks: Digests at the revisions where the masters compare them, oldest first.
         revision: Number of applied commands.
@@ -95,6 +97,7 @@ class Tables:
         self.format = 1
         self.limits = ClusterLimits()
         self.hold: Hold | None = None
+        self.access = NO_ACCESS
         self.digest = 0
         self.marks: tuple[Mark, ...] = ()
         self.revision = 0

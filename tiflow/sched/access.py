@@ -1,0 +1,61 @@
+"""Handlers for tokens and revocations. Each replaces `State.access`, so that readers notice a change by identity."""
+
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, ResourceExhausted, Unauthenticated
+from tiflow.sched.commands import AddToken, RequireAuth, RevokeCertificates, RevokeToken, UseToken
+from tiflow.sched.draft import Draft
+from tiflow.sched.model import AccessToken
+
+
+def add_token(draft: Draft, command: AddToken) -> AccessToken:
+    state, token = draft.state, command.token
+    if (known := draft.access.token(token.id)) is not None:
+        if known.digest != token.digest:
+            raise AlreadyExists(f"token {token.id} already exists; create another one")
+        return known
+    kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
+    if len(kept) >= state.limits.tokens_max:
+        raise ResourceExhausted(
+            f"at most {state.limits.tokens_max} tokens can exist, including those that ended in the last "
+            f"{state.limits.tokens_kept_ms // 60_000} minutes; revoke some, and wait"
+        )
+    token = replace(token, created_at_ms=state.wall_ms)
+    draft.access = replace(draft.access, tokens=(*kept, token))
+    return token
+
+
+def revoke_token(draft: Draft, command: RevokeToken) -> AccessToken:
+    token = draft.access.token(command.token.id) or command.token
+    draft.access = replace(draft.access, revoked_revision=draft.state.revision)
+    return _put(draft, replace(token, revoked_at_ms=token.revoked_at_ms or draft.state.wall_ms))
+
+
+def use_token(draft: Draft, command: UseToken) -> None:
+    token = draft.access.token(command.id)
+    if token is None or token.revoked_at_ms or token.used_by not in (b"", command.by):
+        raise Unauthenticated(f"token {command.id} was already used; create another with `tiflow executor token`")
+    _put(draft, replace(token, used_by=command.by))
+
+
+def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
+    state, old = draft.state, draft.access.revoked_names
+    if command.name not in old and len(old) >= state.limits.revoked_names_max:
+        raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names can be revoked; replace the CA")
+    names = old | {command.name: max(state.wall_ms, old.get(command.name, 0))}
+    draft.access = replace(draft.access, revoked_names=names, revoked_revision=state.revision)
+
+
+def require_auth(draft: Draft, _command: RequireAuth) -> None:
+    draft.access = replace(draft.access, is_required=True, revoked_revision=draft.state.revision)
+
+
+def _put(draft: Draft, token: AccessToken) -> AccessToken:
+    others = (one for one in draft.access.tokens if one.id != token.id)
+    draft.access = replace(draft.access, tokens=(*others, token))
+    return token
+
+
+def _is_old(token: AccessToken, before_ms: int) -> bool:
+    """Whether a token can be forgotten. One in a master's file would then be valid again."""
+    return not token.is_in_file and 0 < (token.revoked_at_ms or token.expires_at_ms) < before_ms

@@ -1,0 +1,1 @@
+"""Who calls, and what each caller may do. See docs/security.md."""

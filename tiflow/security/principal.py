@@ -1,0 +1,89 @@
+"""Principals: the callers of a cluster, as far as they are proven."""
+
+from typing import Final
+from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
+
+from msgspec import Struct
+
+from tiflow.errors import InvalidArgument, PermissionDenied
+from tiflow.spec.rules import check_id
+from tiflow.values import show
+
+MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
+#: a caller without a proof in a cluster that asks for none: it is insecure, or was upgraded and is not closed yet
+UNVERIFIED: Final = "unverified"
+
+ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each includes those before it
+VIEWER, SUBMITTER, OPERATOR, ADMIN = ROLES
+METRICS, JOIN = "metrics", "join"  #: roles of tokens that have a single purpose
+PROJECTS_MAX: Final = 32
+DEFAULT_CLUSTER: Final = "default"
+
+
+class Principal(Struct, frozen=True, omit_defaults=True, cache_hash=True):
+    """A caller."""
+
+    kind: str  #: master, executor, user, task or unverified
+    name: str
+    role: str = ""  #: of users and tasks
+    projects: tuple[str, ...] = ()  #: to which the role is limited; (): all
+    proof: str = ""  #: token, certificate, local (see `security.local`) or task; "": none
+    proof_id: str = ""  #: id of the token, or serial number of the certificate
+    issued_at_ms: int = 0  #: of the certificate
+    expires_at_ms: int = 0  #: 0: never
+
+    def has_role(self, role: str) -> bool:
+        """Whether it has one of ROLES, or a higher one."""
+        return self.kind in (MASTER, UNVERIFIED) or self.role in ROLES[ROLES.index(role) :]
+
+    def sees(self, project: str) -> bool:
+        return not self.projects or project in self.projects
+
+    def check_sees(self, project: str, what: str) -> None:
+        """Raise PermissionDenied unless `what`, which belongs to `project`, is in one of its projects."""
+        if not self.sees(project):
+            raise PermissionDenied(
+                f"{what}: not allowed, because {self} is limited to the projects {', '.join(self.projects)}; ask an "
+                "administrator for another token"
+            )
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+
+STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing or wrong
+
+
+def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = ROLES) -> None:
+    """Raise InvalidArgument unless a token or a certificate can have this role in these projects."""
+    if role not in roles:
+        raise InvalidArgument(f"role = {show(role)}: must be one of {', '.join(roles)}")
+    if projects and role not in (VIEWER, SUBMITTER, OPERATOR):
+        raise InvalidArgument(f"role = {role}: applies to the whole cluster; name no projects")
+    if len(projects) > PROJECTS_MAX:
+        raise InvalidArgument(f"projects: must be at most {PROJECTS_MAX}, got {len(projects)}")
+    for project in projects:
+        check_id("projects", project)
+
+
+def to_uri(principal: Principal, cluster: str) -> str:
+    """Return the URI for a certificate, such as `tiflow://default/user/ops?role=viewer&project=a`."""
+    rights = [("role", principal.role)] * bool(principal.role) + [("project", one) for one in principal.projects]
+    return f"tiflow://{cluster}/{principal.kind}/{quote(principal.name, '')}?{urlencode(rights)}".removesuffix("?")
+
+
+def from_uri(uri: str) -> tuple[str, Principal] | None:
+    """Return the cluster and the principal of a URI; None if it is not valid, so that a typo grants nothing."""
+    try:
+        parts = urlsplit(uri)
+        _, kind, name = parts.path.split("/")
+        rights = parse_qs(parts.query, keep_blank_values=True)
+        (role,), projects = rights.pop("role", [""]), tuple(rights.pop("project", ()))
+        if kind == USER:
+            check_role(role, projects, (*ROLES, METRICS))
+    except (ValueError, InvalidArgument):
+        return None
+    is_known = kind == USER or (kind in (MASTER, EXECUTOR) and not parts.query)
+    if parts.scheme != "tiflow" or rights or not (is_known and name and parts.netloc):
+        return None
+    return parts.netloc, Principal(kind, unquote(name), role, projects)
