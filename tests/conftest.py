@@ -1,8 +1,11 @@
 """Fixtures shared by several layers of tests."""
 
+import atexit
 import os
+import shutil
 import signal
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -19,6 +22,10 @@ if os.environ.get("CI") == "true":
 
 # PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
 os.environ["SSL_CERT_FILE"] = os.devnull
+
+# masters write their key and their tokens there
+os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="tiflow-config-")
+atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
 SLOW = (

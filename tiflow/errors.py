@@ -15,6 +15,7 @@ The three families answer the question whether the request took effect:
     ├── Unavailable           no; try again later, or another master
     │   │                         UNAVAILABLE            exit 7
     │   ├── NotLeader             UNAVAILABLE            exit 7    has the leader's address
+    │   ├── Throttled             UNAVAILABLE            exit 7    the caller sends too much at once
     │   └── NoSpace               UNAVAILABLE            exit 7    names the leader's data directory
     └── OutcomeUnknown        unknown; repeating it is safe
                                   DEADLINE_EXCEEDED      exit 8
@@ -70,13 +71,13 @@ class ResourceExhausted(Rejected):
 
 
 class PermissionDenied(Rejected):
-    """The caller is not allowed to do this, for example because of the common name in its certificate."""
+    """The caller is not allowed to do this, because of its role or its projects."""
 
     code, http_status, exit_code = "PERMISSION_DENIED", 403, 9
 
 
 class Unauthenticated(Rejected):
-    """The caller's certificate is missing or not accepted."""
+    """The caller's token or certificate is missing, wrong, expired or revoked."""
 
     code, http_status, exit_code = "UNAUTHENTICATED", 401, 10
 
@@ -99,6 +100,12 @@ class NotLeader(Unavailable):
     def __init__(self, leader: str | None = None) -> None:
         super().__init__(f"not the leader; try {leader}" if leader else "no leader is known yet; try again")
         self.leader = leader
+
+
+class Throttled(Unavailable):
+    """The caller has too many requests under way."""
+
+    http_status = 429
 
 
 class NoSpace(Unavailable):

@@ -36,6 +36,7 @@ from tests.leftovers import remove_cgroup
 from tests.ports import free_port, free_ports
 from tiflow.rpc import api, certificates
 from tiflow.rpc.tls import Tls, open_channel
+from tiflow.security.principal import Principal
 from tiflow.spec.views import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -175,6 +176,7 @@ class Cluster:
         env: Mapping[str, str] | None = None,
         network: Network | None = None,
         tls: bool = False,
+        insecure: bool = False,
         before: Callable[[str], Sequence[str]] = lambda name: (),
         patches: Mapping[str, str] | None = None,
     ) -> None:
@@ -185,6 +187,7 @@ class Cluster:
             master_config, executor_config: content of their TOML files, for example {"keepalive-ttl": "3s"}.
             network: the processes run on its hosts m1 … and e1 …; None: on this machine, on the loopback interface.
             tls: each process has its own certificate for its host, and clients use the certificate of `ops`.
+            insecure: every caller may do anything. On a network, that is the only choice without `tls`.
             before: returns the words in front of the command of a process, by its name.
             patches: code for `patch`, by the name of the process.
         """
@@ -206,6 +209,7 @@ class Cluster:
         self.certificates = self.directory / "certificates"
         self.tls = self._authority() if tls else None
         self._network = network
+        self._insecure = insecure or (network is not None and not tls)
         ports = free_ports(2 * masters)
         names = [f"m{number + 1}" for number in range(masters)]
         self.addresses = {name: f"{self._host(name)}:{port}" for name, port in zip(names, ports, strict=False)}
@@ -365,6 +369,16 @@ class Cluster:
     def data_dir(self, name: str) -> Path:
         return self.directory / name
 
+    def admin_token(self, name: str = "m1") -> str:
+        """Return the token of a master; "" before its first start. The others accept it once there is a leader."""
+        with suppress(OSError):
+            return (self.data_dir(name) / "admin-token").read_text().strip()
+        return ""
+
+    def metadata(self, name: str = "m1") -> tuple[tuple[str, str], ...]:
+        """Return the headers of an administrator's call to a master."""
+        return (("authorization", f"Bearer {self.admin_token(name)}".strip()),)
+
     def crashed(self) -> dict[str, int]:
         """Return name → exit code of all processes that have ended, but were not stopped by the test."""
         codes = {name: process.crash() for name, process in self._processes.items()}
@@ -495,7 +509,7 @@ class Cluster:
         assert name not in self._processes, name
         flags = {"--name": name, "--data-dir": str(self.data_dir(name)), **flags}
         if self.tls is not None:
-            paths = certificates.issue(self.certificates, name, [self._host(name)], days=1)
+            paths = certificates.issue(self.certificates, Principal(kind, name), [self._host(name)], days=1)
             flags |= {"--ca-path": paths.ca_path, "--cert-path": paths.cert_path, "--key-path": paths.key_path}
         if config:
             file = self.directory / f"{name}.toml"
@@ -503,15 +517,15 @@ class Cluster:
             flags["--config"] = str(file)
         argv = [kind, *(word for flag in flags.items() for word in flag)]
         prefix = [*self._before(name)]
+        argv += ["--insecure"] * self._insecure
         if self._network is not None:
-            argv += ["--insecure"] if self.tls is None else []
             prefix = [*self._network.on(name), *prefix]
         forks = self._forks and not prefix
         self._processes[name] = Process(name, argv, self.directory / f"{name}.log", self._env, prefix, forks=forks)
 
     def _authority(self) -> Tls:
         certificates.create_authority(self.certificates, days=1)
-        return Tls(*certificates.issue(self.certificates, "ops", [], days=1))
+        return Tls(*certificates.issue(self.certificates, Principal("user", "ops", "admin"), [], days=1))
 
     def _tls_paths(self) -> dict[str, str]:
         if self.tls is None:
@@ -541,7 +555,9 @@ class Cluster:
             ]
             self._channels[name] = open_channel(self.addresses[name], self.tls, options)
         call = self._channels[name].unary_unary(api.path(type(request)))
-        return call.future(api.encode(request), timeout=ASK_S * SLOWDOWN)
+        return call.future(
+            api.encode(request), timeout=ASK_S * SLOWDOWN, metadata=() if self.tls else self.metadata(name)
+        )
 
     def _executors(self) -> Iterable[ExecutorInfo]:
         leader = self.leader()

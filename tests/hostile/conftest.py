@@ -11,6 +11,7 @@ from tests.cluster.harness import SLOWDOWN, Cluster, eventually
 from tests.hostile.target import TIMEOUT_S, Target
 from tiflow.rpc import certificates
 from tiflow.rpc.tls import Tls
+from tiflow.security.principal import Principal
 
 TIMINGS = {
     "keepalive-ttl": f"{5 * SLOWDOWN}s",
@@ -32,7 +33,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def attacker(cluster: Cluster) -> Tls:
-    return Tls(*certificates.issue(cluster.certificates, "attacker", [], days=1))
+    return Tls(*certificates.issue(cluster.certificates, Principal("user", "attacker", "admin"), [], days=1))
 
 
 @pytest.fixture

@@ -74,8 +74,8 @@ _thread = _Thread()
 class Channel:
     """A gRPC channel whose calls belong to the scope of their thread. Arguments: see `open_channel`."""
 
-    def __init__(self, *args: Any) -> None:
-        self._channel = open_channel(*args)
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self._channel = open_channel(*args, **options)
         self.close = self._channel.close
 
     def unary_unary(self, *args: Any, **options: Any) -> Callable[..., Any]:

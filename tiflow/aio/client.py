@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
-from tiflow.client import checkpoints, client, handle, projects, schedules
+from tiflow.client import checkpoints, client, handle, projects, schedules, tokens
 from tiflow.client.options import check_type
 from tiflow.client.pool import PoolExecutor
 from tiflow.errors import OutcomeUnknown
@@ -128,6 +128,10 @@ class JobHandle(Wrapper, of=handle.JobHandle):
 
 class Schedules(Wrapper, of=schedules.Schedules):
     """`client.schedules` for asyncio."""
+
+
+class Tokens(Wrapper, of=tokens.Tokens):
+    """`client.tokens` for asyncio."""
 
 
 class Projects(Wrapper, of=projects.Projects):

@@ -11,6 +11,7 @@ import click
 
 from tiflow.cli.common import echo, print_fields, print_json
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.security.files import AUTH_REQUIRED, write_file
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
@@ -151,6 +152,7 @@ def restore(
         made = backup_file.restore(
             paths, data_dir / "raft", name=itself, members=tuple(sorted(members)), allow_loss=allow_loss
         )
+        write_file(data_dir / AUTH_REQUIRED, b"")
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost, as_json)

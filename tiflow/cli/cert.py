@@ -4,19 +4,22 @@ from pathlib import Path
 
 import click
 
-from tiflow.cli.common import print_fields, print_json
+from tiflow.cli.common import client_options, connect, echo, print_fields, print_json
+from tiflow.cli.token import ROLE, projects_option
+from tiflow.errors import InvalidArgument
 
 
 @click.group()
 def cert() -> None:
-    """Create TLS certificates for a cluster.
+    """Create and revoke TLS certificates.
 
     \b
-    Create an authority, a certificate for each process, and one for each person:
+    Create an authority, and give both of its files to each master:
       tiflow cert ca certs
-      tiflow cert issue certs m0 --host ip0 --host ip0.example.org
-      tiflow cert issue certs ops
-    Copy ca.pem, m0.pem and m0-key.pem to m0 and name them in [security] of its settings. Do not copy ca-key.pem.
+    Or keep ca-key.pem to yourself, and issue each certificate:
+      tiflow cert issue certs m0 --kind master --host ip0
+      tiflow cert issue certs e0 --kind executor --host ip3
+      tiflow cert issue certs ops --role admin
     """
 
 
@@ -42,31 +45,76 @@ def ca(directory: Path, days: int, *, as_json: bool) -> None:
 @cert.command()
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.argument("name")
+@click.option("--kind", type=click.Choice(("master", "executor", "user")), default="user", help="Default: user.")
+@click.option("--role", type=ROLE, help="Role of a user; see `tiflow token --help`.")
+@projects_option
+@click.option("--cluster", default="default", metavar="NAME", help="Name of the cluster, if several share the CA.")
 @click.option(
     "--host",
     "hosts",
     multiple=True,
     metavar="HOST",
-    help="Address or name at which others reach the process; may be repeated. Not needed for clients.",
+    help="Address or name at which others reach the process; may be repeated. Not for users.",
 )
 @click.option(
     "--days", default=365, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 365."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def issue(directory: Path, name: str, hosts: tuple[str, ...], days: int, *, as_json: bool) -> None:
+def issue(
+    directory: Path,
+    name: str,
+    kind: str,
+    role: str | None,
+    projects: tuple[str, ...],
+    cluster: str,
+    hosts: tuple[str, ...],
+    days: int,
+    *,
+    as_json: bool,
+) -> None:
     """Issue a certificate.
 
     Writes DIRECTORY/NAME.pem, with the common name NAME, and its private key NAME-key.pem. Replaces existing files.
 
     \b
     Examples:
-      tiflow cert issue certs m0 --host 10.0.0.10 --host m0.example.org
-      tiflow cert issue certs ops
+      tiflow cert issue certs m0 --kind master --host 10.0.0.10 --host m0.example.org
+      tiflow cert issue certs ops --role operator
     """
     from tiflow.rpc import certificates
+    from tiflow.security.principal import USER, Principal, check_role
 
-    paths = certificates.issue(directory, name, hosts, days)
+    if kind == USER and (hosts or not role):
+        raise InvalidArgument(
+            "the certificate of a user needs --role and has no --host; for a process, add --kind master or "
+            "--kind executor"
+        )
+    if kind != USER and (role or projects or not hosts):
+        raise InvalidArgument(f"--kind = {kind}: needs --host, and has no --role and no --project")
+    if role:
+        check_role(role, projects, tuple(ROLE.choices))
+    paths = certificates.issue(directory, Principal(kind, name, role or "", projects), hosts, days, cluster)
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path}, as_json)
+
+
+@cert.command()
+@click.argument("name")
+@client_options
+def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
+    """Revoke the certificates of a user or an executor.
+
+    Its open streams end, and the tasks of an executor run elsewhere. Certificates that are issued later are valid.
+    Those of masters cannot be revoked.
+
+    \b
+    Example: tiflow cert revoke e7
+    """
+    with connect(master_addrs) as client:
+        client.revoke_certificates(name)
+    if as_json:
+        print_json({"name": name})
+    else:
+        echo(f"all certificates that were issued to {name} until now are revoked")
 
 
 def _show(paths: dict[str, str], as_json: bool) -> None:

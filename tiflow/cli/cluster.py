@@ -110,6 +110,25 @@ def finalize_upgrade(master_addrs: str | None, as_json: bool) -> None:
         echo(f"the upgrade is final: the cluster uses format {format}")
 
 
+@cluster.command("require-auth")
+@client_options
+def require_auth(master_addrs: str | None, as_json: bool) -> None:
+    """Refuse callers without a token or a renewed certificate.
+
+    A cluster of a release without roles accepts them until this command, which cannot be undone. A new cluster does
+    not need it.
+
+    \b
+    Example: tiflow cluster require-auth
+    """
+    with connect(master_addrs) as client:
+        client.require_auth()
+    if as_json:
+        print_json({"auth": "required"})
+    else:
+        echo("each caller now needs a token or a certificate with a role")
+
+
 cluster.add_command(restore)
 
 

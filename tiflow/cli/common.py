@@ -40,12 +40,14 @@ def connect(master_addrs: str | None, timeout_s: float | None = None) -> "Client
     with importing():
         from tiflow.client.client import Client
         from tiflow.rpc.channel import TIMEOUT_S
+        from tiflow.security.tokens import read_token
 
     given = click.get_current_context().find_root().obj
     return Client(
         master_addrs or given["master_addrs"] or DEFAULT_MASTER_ADDRS,
         timeout_s=timeout_s or TIMEOUT_S,
         refused_s=REFUSED_S,
+        token=read_token(given["token_file"], "--token-file") if given["token_file"] else "",
         ca_path=given["ca_path"] or "",
         cert_path=given["cert_path"] or "",
         key_path=given["key_path"] or "",

@@ -27,7 +27,9 @@ COMMANDS = {
     "cluster": ("tiflow.cli.cluster:cluster", "Show the state of the cluster; back it up."),
     "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
     "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
-    "cert": ("tiflow.cli.cert:cert", "Create TLS certificates for a cluster."),
+    "token": ("tiflow.cli.token:token", "Create, list and revoke tokens."),
+    "whoami": ("tiflow.cli.token:whoami", "Show your name, role and projects."),
+    "cert": ("tiflow.cli.cert:cert", "Create and revoke TLS certificates."),
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),
 }
@@ -59,6 +61,7 @@ class LazyGroup(click.Group):
     envvar="TIFLOW_MASTER_ADDRS",
     help="Addresses of one or more masters. Default: $TIFLOW_MASTER_ADDRS or 127.0.0.1:10240.",
 )
+@click.option("--token-file", metavar="FILE", help="File with your token. See `tiflow token --help`.")
 @click.option(
     "--ca-path", metavar="FILE", envvar="TIFLOW_CA_PATH", help="CA certificate of a cluster with TLS (PEM)."
 )

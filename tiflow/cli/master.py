@@ -38,10 +38,11 @@ from tiflow.startup import importing
 )
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
-@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables mutual TLS.")
+@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables TLS.")
+@click.option("--ca-key-path", metavar="FILE", help="Private key of the CA, to sign for this master and executors.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
-@click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
+@click.option("--insecure", is_flag=True, default=None, help="Use no TLS, and let every caller do anything.")
 @click.option(
     "--restore-from-metadata",
     is_flag=True,
@@ -59,7 +60,7 @@ def master(
       tiflow master
     One of three masters; the same on ip1 and ip2 with their own --advertise-addr:
       tiflow master --config conf/master.toml --addr 0.0.0.0:10240 --advertise-addr ip0:10240 \\
-          --peers ip0:10240,ip1:10240,ip2:10240 --insecure
+          --peers ip0:10240,ip1:10240,ip2:10240 --ca-path ca.pem --ca-key-path ca-key.pem
     """
     from tiflow.config.settings import load_master
     from tiflow.config.timings import timings

@@ -29,6 +29,7 @@ from tiflow.client.pool import PoolExecutor
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
 from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking
+from tiflow.client.tokens import Tokens
 from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
@@ -36,6 +37,7 @@ from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.tls import Tls
+from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import command
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Work, advertised
@@ -68,7 +70,9 @@ class Client(JobMethods):
             variable TIFLOW_MASTER_ADDRS, which is set in every task, or 127.0.0.1:10240.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
-        ca_path: PEM file with the certificate authority of a cluster with mutual TLS. Default: TIFLOW_CA_PATH.
+        token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
+            TIFLOW_TOKEN_FILE, which is set in every task, or ~/.config/tiflow/tokens/HOST:PORT. It is not pickled.
+        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH.
         cert_path: PEM file with the client's certificate. Default: TIFLOW_CERT_PATH.
         key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
 
@@ -82,6 +86,7 @@ class Client(JobMethods):
         *,
         timeout_s: float = TIMEOUT_S,
         refused_s: float | None = None,
+        token: str = "",
         ca_path: str = "",
         cert_path: str = "",
         key_path: str = "",
@@ -89,6 +94,8 @@ class Client(JobMethods):
         check_type("master_addrs", master_addrs, str | Sequence[str] | None)
         check_type("timeout_s", timeout_s, float)
         check_type("refused_s", refused_s, float | None)
+        if not isinstance(token, str):  # without its value
+            raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
         if master_addrs is None:
             master_addrs = os.environ.get("TIFLOW_MASTER_ADDRS") or DEFAULT_MASTER_ADDRS
         addresses = parse_addresses(master_addrs, "master_addrs")
@@ -98,12 +105,13 @@ class Client(JobMethods):
         if not any(paths.values()):
             paths = {name: os.environ.get(f"TIFLOW_{name.upper()}", "") for name in paths}
         self._reconnect = partial(Client, addresses, timeout_s=timeout_s, refused_s=refused_s, **paths)
-        self._tls = Tls.given(**paths)
-        self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=self._tls)
+        paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
+        self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
         self._executors = ExecutorChannels(self._masters)
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
+        self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(self._masters, self._rng, self._clock, lambda id, uid: JobHandle(self, id, uid))
 

@@ -8,7 +8,7 @@ from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.tls import Tls
+from tiflow.security.principal import Principal
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 from tiflow.values import split_commas
@@ -18,7 +18,22 @@ class ClusterMethods:
     """A part of `Client`, which sets the attributes."""
 
     _masters: MasterChannel
-    _tls: Tls | None
+
+    def whoami(self) -> Principal:
+        """Return the name, the role and the projects of this client."""
+        return self._masters.call(api.GetCaller())
+
+    def revoke_certificates(self, name: str) -> None:
+        """Refuse all certificates that were issued until now to the user or the executor with this name."""
+        self._masters.call(api.RevokeCertificates(name))
+
+    def require_auth(self) -> None:
+        """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then.
+
+        Raises:
+            FailedPrecondition: The upgrade is not final, or a master or an executor would be refused.
+        """
+        self._masters.call(api.RequireAuth())
 
     def executors(self) -> tuple[ExecutorInfo, ...]:
         """List the registered executors, including those that are gone."""
@@ -74,7 +89,7 @@ class ClusterMethods:
 
     def _ask_format(self, master: MasterInfo) -> MasterInfo:
         if master.reachable and not master.format:
-            with suppress(Unavailable), MasterChannel((master.address,), 2.0, tls=self._tls) as channel:
+            with suppress(Unavailable), self._masters.only(master.address, 2.0) as channel:
                 return channel.call(api.RaftStatus())[0]
         return master
 
@@ -143,6 +158,6 @@ class ClusterMethods:
         indexes = {}
         for master in self.raft_status():
             if master.role != "unreachable":
-                with MasterChannel((master.address,), self._masters.timeout_s, tls=self._tls) as channel:
+                with self._masters.only(master.address, self._masters.timeout_s) as channel:
                     indexes[master.address] = channel.call(api.RaftSnapshot())
         return indexes

@@ -25,6 +25,8 @@ from tiflow.errors import TaskStopped as TaskStopped
 from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
+from tiflow.security.principal import Principal as Principal
+from tiflow.security.tokens import TokenInfo as TokenInfo
 from tiflow.spec.attempts import Attempt as Attempt
 from tiflow.spec.attempts import ErrorGroup as ErrorGroup
 from tiflow.spec.attempts import JobErrors as JobErrors

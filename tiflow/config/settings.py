@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.config.security import MasterSecurity, SecurityConfig, check_executor_security, check_master_security
 from tiflow.config.timings import check_timings
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.shared_store import check_is_url, check_url
@@ -22,7 +23,6 @@ from tiflow.spec.validate import check_resources
 from tiflow.toml import Where, check_keys, read_toml, type_error
 from tiflow.values import (
     format_address,
-    is_loopback,
     is_wildcard,
     normal_address,
     parse_address,
@@ -33,15 +33,6 @@ from tiflow.values import (
     show_bytes,
     split_commas,
 )
-
-
-class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    ca_path: str = ""  #: PEM file of the trusted CA; with cert-path and key-path: mutual TLS on all ports
-    cert_path: str = ""  #: PEM file of the certificate of this process, with intermediate certificates
-    key_path: str = ""  #: PEM file of the private key
-    #: common names of clients that are accepted; empty: all that the CA has signed
-    cert_allowed_cn: tuple[str, ...] = ()
-    insecure: bool = False  #: whether other machines can connect without certificates; logged as a warning
 
 
 class LogConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -158,7 +149,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     backup: BackupConfig = BackupConfig()
     traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
-    security: SecurityConfig = SecurityConfig()
+    security: MasterSecurity = MasterSecurity()
     log: LogConfig = LogConfig()
 
     @property
@@ -309,7 +300,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     name = _check_name(config.name or advertise_addr, where)
     peers = tuple(normal_address(peer, where("raft.peers")) for peer in config.raft.peers)
     _check_peers(peers, advertise_addr, where)
-    _check_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
+    check_master_security(config.security, {"addr": addr, "http-addr": http_addr}, peers, where)
     _check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))
@@ -411,7 +402,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
         check_label(label, text, where("labels"))
     _check_tasks(config, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
-    _check_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
+    check_executor_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
     _check_log(config.log, where)
     return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, http_addr=http_addr, join=join)
 
@@ -512,6 +503,7 @@ _SHARED_OVERRIDES = {
 }
 _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
     "http_addr": "http-addr",
+    "ca_key_path": "security.ca-key-path",
     "peers": "raft.peers",
     "raft_port": "raft.port",
     "finalize_after": "raft.finalize-after",
@@ -604,35 +596,6 @@ def _check_peers(peers: tuple[str, ...], advertise_addr: str, where: Where) -> N
             f"{key} = {listed}: must list 1, 3, 5 or 7 masters, got {len(peers)} (an even number tolerates no more "
             "failures than one master less)"
         )
-
-
-def _check_security(security: SecurityConfig, addresses: Mapping[str, str], where: Where) -> None:
-    """Check the combination of settings. The files themselves are checked when they are loaded."""
-    paths = {"ca-path": security.ca_path, "cert-path": security.cert_path, "key-path": security.key_path}
-    given = [key for key, path in paths.items() if path]
-    missing = [key for key, path in paths.items() if not path]
-    if given and missing:
-        raise InvalidArgument(
-            f"{where(f'security.{given[0]}')} is set, but not {' and '.join(missing)}: TLS needs all three; "
-            "`tiflow cert --help` shows how to make them"
-        )
-    if given and security.insecure:
-        raise InvalidArgument(
-            f"{where('security.insecure')} = true: conflicts with {where('security.ca-path')} = {security.ca_path}; "
-            "remove one of them"
-        )
-    if security.cert_allowed_cn and not given:
-        raise InvalidArgument(
-            f"{where('security.cert-allowed-cn')} = {', '.join(security.cert_allowed_cn)}: needs ca-path, cert-path "
-            "and key-path; set them, or remove it"
-        )
-    for key, address in addresses.items():
-        if address and not (given or security.insecure) and not is_loopback(parse_address(address, key)[0]):
-            raise InvalidArgument(
-                f"{where(key)} = {address}: is reachable from other machines, but connections are neither encrypted "
-                "nor authenticated; set [security] ca-path, cert-path and key-path (`tiflow cert --help`); or, if "
-                "your network is trusted, use --insecure or set [security] insecure = true; or use 127.0.0.1"
-            )
 
 
 def _check_log(log: LogConfig, where: Where) -> None:

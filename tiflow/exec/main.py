@@ -31,6 +31,7 @@ from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.location import location
 from tiflow.exec.trees import remove_tree
 from tiflow.ids import new_uid
+from tiflow.security.principal import EXECUTOR
 from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
 
@@ -183,6 +184,7 @@ async def _serve(
     from tiflow.exec.session import Identity, Session
     from tiflow.framework import types
     from tiflow.rpc.channels import Channels
+    from tiflow.rpc.local import LocalKey
     from tiflow.spec.python import versions
 
     found = capacity.detect()
@@ -192,7 +194,8 @@ async def _serve(
     data_dir = settings.data_dir
     journal = Journal(f"{data_dir}/journal")
     tls = _tls(config)
-    channels = Channels(tls)
+    credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name))
+    channels = Channels(credentials)
     members = Members(settings.keeper, config.job_types, Masters(channels, config.join), channels)
     runner = Runner(agent, guardian, journal, settings, members)
     runner.attach(
@@ -216,7 +219,7 @@ async def _serve(
             version=__version__,
             location=location(data_dir),
         )
-        session = Session(executor, config.join, runner, journal, SystemRandom(), tls)
+        session = Session(executor, config.join, runner, journal, SystemRandom(), credentials)
         log.info(
             "executor_started",
             name=executor.name,
@@ -313,7 +316,7 @@ def _tls(config: ExecutorConfig) -> "Tls | None":
     security = config.security
     tls = Tls.given(security.ca_path, security.cert_path, security.key_path, security.cert_allowed_cn)
     if tls is not None:
-        tls.check(parse_address(config.advertise_addr or config.addr, "advertise-addr")[0])
+        tls.check_process(EXECUTOR, parse_address(config.advertise_addr or config.addr, "advertise-addr")[0])
     return tls
 
 
@@ -346,8 +349,7 @@ async def _served(
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
     from tiflow.rpc.tls import add_port
 
-    interceptors = tls.interceptors() if tls is not None else []
-    server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=interceptors)
+    server = grpc.aio.server(options=SERVER_OPTIONS)
     service = Server(
         uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output, runner.ended_attempts
     )
@@ -359,7 +361,7 @@ async def _served(
             " address (--addr)"
         )
     if config.security.insecure:
-        log.warning("security_disabled", reason="connections are neither encrypted nor authenticated")
+        log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
     await server.start()
     try:
         yield

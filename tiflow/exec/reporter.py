@@ -20,7 +20,7 @@ from tiflow import stderr
 from tiflow.exec import journal, outbox, salvage
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import Tls, open_channel
+from tiflow.rpc.tls import Credentials, open_channel
 from tiflow.terminal import escape
 
 REPORT_S_MAX = 4.0  #: covers an election; the next agent waits longer for the lock of the data directory
@@ -35,12 +35,12 @@ class Report(Struct, frozen=True):
     masters: tuple[str, ...]  #: addresses; the last known leader comes first
     hello: bytes  #: pb.Hello, encoded
     journal: str = ""  #: path of the journal; "": none
-    tls: Tls | None = None
+    credentials: Credentials = None
 
 
-def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, tls: Tls | None) -> str:
+def encode_report(masters: Sequence[str], hello: pb.Hello, journal: str, credentials: Credentials) -> str:
     """Return a `Report` as JSON, which the guardian passes on. `journal`: path of the journal; "": none."""
-    return json.encode(Report(tuple(masters), hello.SerializeToString(), journal, tls)).decode()
+    return json.encode(Report(tuple(masters), hello.SerializeToString(), journal, credentials)).decode()
 
 
 def deliver(report: Report, until_s: float, found: Sequence[outbox.Report] = ()) -> str:
@@ -57,7 +57,7 @@ def deliver(report: Report, until_s: float, found: Sequence[outbox.Report] = ())
         address = leader or report.masters[turn % len(report.masters)]
         turn += not leader
         messages = final_report(hello, batches)
-        answer = _send(address, report.tls, messages, min(ANSWER_S_MAX, until_s - time.monotonic()))
+        answer = _send(address, report.credentials, messages, min(ANSWER_S_MAX, until_s - time.monotonic()))
         kind = answer.WhichOneof("body") if answer is not None else None
         if answer is not None and kind == "expired":
             return "expired"
@@ -77,10 +77,10 @@ def final_report(hello: pb.Hello, batches: Sequence[pb.Events]) -> list[pb.Execu
 
 
 def _send(
-    address: str, tls: Tls | None, messages: Sequence[pb.ExecutorMessage], timeout_s: float
+    address: str, credentials: Credentials, messages: Sequence[pb.ExecutorMessage], timeout_s: float
 ) -> pb.LeaderMessage | None:
     """Send messages to a master. Return its reply, apart from acknowledgments; None: the master is unavailable."""
-    with open_channel(address, tls, [("grpc.enable_http_proxy", 0)]) as to_master:
+    with open_channel(address, credentials, [("grpc.enable_http_proxy", 0)]) as to_master:
         try:
             call: Iterator[pb.LeaderMessage] = SessionsStub(to_master).Session(
                 iter(messages), timeout=max(timeout_s, 0.01)

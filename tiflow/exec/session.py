@@ -30,7 +30,7 @@ from tiflow.exec.runner import Runner, now
 from tiflow.ids import new_uid
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import Tls, open_aio_channel
+from tiflow.rpc.tls import Credentials, open_aio_channel
 from tiflow.spec.rules import check_id
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -108,7 +108,13 @@ class Session:
     """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
 
     def __init__(
-        self, identity: Identity, join: tuple[str, ...], runner: Runner, kept: Journal, rng: Random, tls: Tls | None
+        self,
+        identity: Identity,
+        join: tuple[str, ...],
+        runner: Runner,
+        kept: Journal,
+        rng: Random,
+        credentials: Credentials,
     ) -> None:
         self._identity = identity
         self._journal = kept
@@ -118,7 +124,7 @@ class Session:
         self._runner = runner
         self._agent: Agent = runner.agent
         self._rng = rng
-        self._tls = tls
+        self._credentials = credentials
         self._masters = list(join)
         self._announced: set[str] = set()  #: masters according to the last welcome
         self._hold = pb.Hold()  #: of the last grant
@@ -217,7 +223,7 @@ class Session:
             ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ]
         try:
-            return open_aio_channel(address, self._tls, options)
+            return open_aio_channel(address, self._credentials, options)
         except errors.InvalidArgument as error:
             raise _Disconnect(str(error)) from None
 
@@ -241,10 +247,10 @@ class Session:
 
     async def _explain(self, address: str, code: str, details: str) -> str:
         """Return why the connection failed. The same error details are examined only once."""
-        if self._tls is None:
+        if self._credentials is None:
             return f"{code}: {details}"
         if self._explained.get(address, ("", ""))[0] != details:
-            self._explained[address] = details, await asyncio.to_thread(self._tls.explain, address, details)
+            self._explained[address] = details, await asyncio.to_thread(self._credentials.explain, address, details)
         return self._explained[address][1] or f"{code}: {details}"
 
     async def _send_old_journal(
@@ -365,7 +371,9 @@ class Session:
         if is_new:
             self._journal.begin(self._last_hello())
         self._runner.set_final_report(
-            reporter.encode_report([address, *self._masters], self._last_hello(), self._journal.path, self._tls)
+            reporter.encode_report(
+                [address, *self._masters], self._last_hello(), self._journal.path, self._credentials
+            )
         )
         log.info("session_opened", address=address, term=welcome.term, incarnation=welcome.incarnation)
         self._runner.do(self._agent.forget(list(welcome.unknown), now()))

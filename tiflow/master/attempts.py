@@ -13,7 +13,6 @@ from tiflow.master import attempt_views as views
 from tiflow.master.error_groups import job_errors
 from tiflow.master.job_list import LIST_MAX
 from tiflow.master.offload import offload
-from tiflow.master.requests import Caller
 from tiflow.master.service import Service
 from tiflow.master.slices import next_turn
 from tiflow.master.task_list import list_tasks
@@ -25,6 +24,7 @@ from tiflow.rpc.executor_reads import EXPECTED_UID
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
+from tiflow.security.principal import Caller
 from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.views import TaskInfo
 

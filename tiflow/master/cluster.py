@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
+from tiflow.master.access.identity import Identity
 from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
 from tiflow.master.leases import margin_s
@@ -18,7 +19,6 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
-from tiflow.master.requests import Caller
 from tiflow.master.schedules import find_schedule, schedule_info
 from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
@@ -41,6 +41,7 @@ from tiflow.sched.commands import (
     UndrainExecutor,
 )
 from tiflow.sched.machine import Machine
+from tiflow.security.principal import Caller
 from tiflow.spec.cron import fire_times, next_fire_ms, run_id
 from tiflow.spec.upgrade import pending_upgrade
 from tiflow.spec.views import (
@@ -82,6 +83,7 @@ class ClusterService:
         storage: StorageService,
         upgrade_timer: UpgradeTimer,
         activity: Activity,
+        identity: Identity,
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -96,9 +98,10 @@ class ClusterService:
         self._difference = difference
         self._clocks = clocks
         self._storage = storage
+        self._identity = identity
         self._activity = activity
         self._names = {member.address: member.name for member in members}  #: as each has last reported its own
-        self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self._ask_masters)
+        self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self.ask_masters)
 
     async def get_result_store(self, request: api.GetResultStore, caller: Caller) -> str:
         return self._result_store
@@ -225,9 +228,9 @@ class ClusterService:
 
     async def raft_status(self, request: api.RaftStatus, caller: Caller) -> list[MasterInfo]:
         """Return the status of this master or of all masters, ordered by name."""
-        return await self._ask_masters() if request.all else [self._own_status()]
+        return await self.ask_masters() if request.all else [self._own_status()]
 
-    async def _ask_masters(self) -> list[MasterInfo]:
+    async def ask_masters(self) -> list[MasterInfo]:
         others = [member for member in self._members if member.address != self._address]
         masters = [self._own_status(), *await asyncio.gather(*map(self.ask_status, others))]
         return sorted(masters, key=lambda master: master.name)
@@ -244,6 +247,7 @@ class ClusterService:
             missing=self._storage.missing(),
             restoring=self._jobs.restoring,
             format=FORMAT,
+            auth=self._identity.auth,
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._clocks.own.now_ms(),
@@ -296,7 +300,7 @@ class ClusterService:
         jobs, pruned, archived = state.job_counts(), state.pruned_total, sum(state.archived_jobs.counts.values())
         executors = Counter(executor_state(state, one, sessions.get(one.uid)) for one in state.executors.values())
         hold = leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None
-        revision, masters = state.revision, await self._ask_masters()
+        revision, masters = state.revision, await self.ask_masters()
         return ClusterInfo(
             cluster_id=self._raft.cluster_id,
             revision=revision,

@@ -12,7 +12,6 @@ from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
 from tiflow.master.archive import Archive
 from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
-from tiflow.master.requests import Caller
 from tiflow.master.service import Service
 from tiflow.meta.checkpoints import Holder
 from tiflow.rpc import api
@@ -21,6 +20,7 @@ from tiflow.rpc.channels import Channels
 from tiflow.sched.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
 from tiflow.sched.model import Job
 from tiflow.sched.views import job_state
+from tiflow.security.principal import Caller
 from tiflow.spec.model import ERROR_CHARS_MAX, MASTER_GROUP, TASKS_PER_JOB_MAX
 from tiflow.spec.update import changed_keys, check_same_type, master_of
 from tiflow.spec.validate import check_job
@@ -65,7 +65,7 @@ class FrameworkService:
         if member and not job.closed and state.groups[job.uid, member].ended:
             raise FailedPrecondition(f"{member} of job {job.id} has ended and cannot be restarted")
         running = [row for row in state.placements_of(job.uid) if member in ("", row.group) and not job.closed]
-        info = await self._jobs.run_again(RetryTasks(job.id, request.token, group=member, by=caller.name))
+        info = await self._jobs.run_again(RetryTasks(job.id, request.token, job.uid, group=member, by=caller.name))
         leader.orders.restart(running, 0, TASKS_PER_JOB_MAX, RESTARTED)
         return info
 

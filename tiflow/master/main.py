@@ -19,6 +19,11 @@ from tiflow.clock import SystemClock
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
+from tiflow.master.access.audit import Audit
+from tiflow.master.access.authentication import Authenticator
+from tiflow.master.access.gate import Gate
+from tiflow.master.access.identity import Identity
+from tiflow.master.access.service import AccessService
 from tiflow.master.archive import Archive
 from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
@@ -51,9 +56,10 @@ from tiflow.meta.value_files import ValueFiles
 from tiflow.raft.api import Member
 from tiflow.raft.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.rpc.callers import Callers
+from tiflow.rpc.api import Authenticate
+from tiflow.rpc.callers import Connections, GuardedServer
 from tiflow.rpc.channels import Channels
-from tiflow.rpc.tls import Tls, add_port
+from tiflow.rpc.tls import add_port
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
@@ -101,17 +107,26 @@ class _Master:
         self.budget = connections.raise_file_limit()
         self.machine = Machine()
         self.members = _members(config)
-        self.tls = _tls(config)
-        self.channels = Channels(self.tls)
+        prepare_data_dir(config.data_dir)
+        self.identity = Identity(config)
+        self.tls, self.credentials = self.identity.tls, self.identity.credentials
+        self.channels = Channels(self.credentials)
         others = [member.address for member in self.members if member.address != config.advertise_addr]
         raft_config = _raft_config(config, self.members)
         directory, peers = Path(raft_config.data_dir), Peers(others, self.channels, lambda: self.raft.cluster_id)
         self.copy = ArchiveCopy(ArchiveFile(directory), self.machine, peers)
         # twice the reserve, so that large checkpoints do not stop the log
         self.values = Values(ValueFiles(directory, 2 * config.raft.disk_reserve_bytes), self.machine, peers)
-        self.raft: RaftNode = RaftNode(raft_config, self.machine, security=self.tls, external=self.copy)
+        self.raft: RaftNode = RaftNode(raft_config, self.machine, security=self.credentials, external=self.copy)
         self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
+        self.gate = Gate(
+            Connections(self.credentials, (config.addr, config.advertise_addr)),
+            Authenticator(self.identity, self.machine, self.clock.now_ms),
+            Audit(),
+            self.tls,
+            [member.address for member in self.members],
+        )
         self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
         self.feed = Feed(self.machine, self.service.archived, self._feed_status)
@@ -138,14 +153,15 @@ class _Master:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
-        prepare_data_dir(self.config.data_dir)
         open_engine(metadata_url(self.config)).dispose()  # reports an invalid URL now; does not connect
         if (warning := metadata_warning(self.config)) is not None:
             log.warning("metadata_not_shared", reason=warning)
         if self.restore and not self.config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         if self.config.security.insecure:
-            log.warning("security_disabled", reason="connections are neither encrypted nor authenticated")
+            log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
+        elif not self.identity.requires_auth:
+            log.warning("auth_not_required", reason="old callers may do anything until `tiflow cluster require-auth`")
         async with contextlib.AsyncExitStack() as stack:
             if self.config.traces.endpoint:
                 self.export = stack.enter_context(_exporting(self.config.traces.endpoint, self.name))
@@ -173,6 +189,9 @@ class _Master:
             background = [asyncio.create_task(self._follow_roles()), asyncio.create_task(self.monitoring.run())]
             background += map(asyncio.create_task, (self.comparison.run(), self.clock.run()))
             background += map(asyncio.create_task, (self.copy.run(), self.values.run(), self.feed.run()))
+            background += (
+                asyncio.create_task(work(self.api)) for work in (self.access.watch_callers, self.access.keep_files)
+            )
             background.append(asyncio.create_task(self.raft.watch_address()))
             background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
@@ -280,7 +299,6 @@ class _Master:
     def _grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(
             options=[*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", self.budget.grpc)],
-            interceptors=self.tls.interceptors() if self.tls is not None else [],
         )
         cluster = ClusterService(
             self.config.name,
@@ -298,6 +316,7 @@ class _Master:
             storage=self.storage,
             upgrade_timer=self.upgrade_timer,
             activity=self.monitoring.activity,
+            identity=self.identity,
         )
         self.upgrade = cluster.upgrade
         others = [member for member in self.members if member.address != self.config.advertise_addr]
@@ -305,11 +324,17 @@ class _Master:
             self.raft, self.machine, others, cluster.ask_status, self.channels, self.copy.after_replaced_state
         )
         framework = FrameworkService(self.service, self.proposer, self.channels)
-        self.read_relay = ReadRelay(self.service, self.tls)
+        self.read_relay = ReadRelay(self.service, self.credentials)
+        gate = self.gate
+        self.access = AccessService(
+            self.service, self.proposer, self.identity, gate.authenticator, cluster.ask_masters
+        )
         api = self.api = Api(
             self.config.name,
-            lambda: self.service.reading_leader,
+            self.service,
             self.channels,
+            gate.audit,
+            self.access,
             self.service,
             self.read_relay,
             framework,
@@ -325,12 +350,13 @@ class _Master:
             self.storage,
         )
         api.subscribe = self.feed.subscribe
-        self.raft.add_to_server(server)
-        callers = Callers(self.tls, [member.address for member in self.members])
-        server.add_generic_rpc_handlers((ClientServer(api, callers, self.monitoring.grpc),))
+        gate.authenticator.ask_leader = lambda token: api.ask(Authenticate(token), api.own)
+        server.add_generic_rpc_handlers((ClientServer(api, gate, self.monitoring.grpc),))
+        guarded = GuardedServer(server, gate.admit)
+        self.raft.add_to_server(guarded)
         relay = Relay(self.config.name, self.raft, self.channels)
-        sessions = SessionServer(self.service, relay, callers, self.monitoring.grpc)
-        server.add_generic_rpc_handlers((session_handler(sessions.Session),))
+        sessions = SessionServer(self.service, relay, gate, self.monitoring.grpc)
+        guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
         return server
 
     @contextlib.asynccontextmanager
@@ -338,6 +364,7 @@ class _Master:
         host = parse_address(self.config.advertise_addr, "advertise-addr")[0]
         if not (port := add_port(server, self.config.addr, self.tls, host)):
             raise FailedPrecondition(in_use(self.config.addr, "--addr"))
+        self.identity.save_for_clients()
         await server.start()
         shedding = asyncio.create_task(connections.shed(port, self.budget.grpc))
         try:
@@ -345,6 +372,7 @@ class _Master:
         finally:
             await _cancel(shedding)
             await server.stop(STOP_GRACE_S / 4)
+            self.identity.remove_for_clients()
             await self.channels.close()
             await self.read_relay.channels.close()
 
@@ -387,15 +415,6 @@ async def _cancel(*tasks: asyncio.Task[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _tls(config: MasterConfig) -> Tls | None:
-    """Load the TLS settings. Raises InvalidArgument if the certificate does not match the advertise address."""
-    security = config.security
-    tls = Tls.given(security.ca_path, security.cert_path, security.key_path, security.cert_allowed_cn)
-    if tls is not None:
-        tls.check(parse_address(config.advertise_addr, "advertise-addr")[0])
-    return tls
 
 
 @contextlib.contextmanager

@@ -9,12 +9,12 @@ from tiflow.master.job_list import list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
-from tiflow.master.requests import Caller
 from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
 from tiflow.master.views import job_info, trouble_of
 from tiflow.rpc import api
 from tiflow.sched.state import State
+from tiflow.security.principal import Caller
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem

@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator
 import grpc
 
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.master.requests import Caller
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api, channel
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.executor_reads import REPLIES, read_error
-from tiflow.rpc.tls import Tls
+from tiflow.rpc.tls import Credentials
+from tiflow.security.principal import Caller
 
 STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
@@ -23,9 +23,9 @@ _OPTIONS = (*channel.OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahea
 
 
 class ReadRelay:
-    def __init__(self, reader: StateReader, tls: Tls | None) -> None:
+    def __init__(self, reader: StateReader, credentials: Credentials) -> None:
         self._reader = reader
-        self.channels = Channels(tls, _OPTIONS)
+        self.channels = Channels(credentials, _OPTIONS)
         self._streams: Counter[str] = Counter()
 
     async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncIterator[bytes]:

@@ -11,10 +11,11 @@ from typing import Any
 
 import grpc
 
+from tiflow.master.requests import on_behalf
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.callers import FORWARDED, USER
 from tiflow.rpc.channels import Channels
+from tiflow.security.principal import Caller
 
 WATCH_S = 0.05  #: how often a relay checks that the leader is still the same
 
@@ -30,7 +31,7 @@ class Relay:
     async def run(
         self,
         leader: str,
-        caller: str,
+        caller: Caller,
         first: pb.ExecutorMessage,
         rest: AsyncIterator[pb.ExecutorMessage],
         context: Any,
@@ -50,7 +51,7 @@ class Relay:
                         message.welcome.relayed_from = leader
                     await context.write(message)
 
-        call = self._channels.session(leader, upward(), ((FORWARDED, self._name), (USER, caller.encode())))
+        call = self._channels.session(leader, upward(), on_behalf(self._name, caller))
         passing = asyncio.create_task(downward())
         try:
             while not passing.done() and (known := self._raft.leader) is not None and known.address == leader:

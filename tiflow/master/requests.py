@@ -1,49 +1,71 @@
-"""Dispatches client requests: handled here if this master is the leader, otherwise forwarded to the leader."""
+"""Checks and dispatches client requests: handled here if this master is the leader, otherwise forwarded to it."""
 
+import asyncio
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import grpc
 import structlog
-from msgspec import Struct
+from msgspec.structs import replace
 
-from tiflow.errors import Internal, NotLeader, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import (
+    Internal,
+    InvalidArgument,
+    NotLeader,
+    OutcomeUnknown,
+    PermissionDenied,
+    Throttled,
+    TiflowError,
+    Unavailable,
+)
+from tiflow.master.access.audit import Audit
+from tiflow.master.access.authorization import check_placed, check_projects
+from tiflow.master.access.limits import Allowance, Limits
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
 from tiflow.master.slices import next_turn
-from tiflow.master.state_reader import reads_stale
-from tiflow.rpc.api import METHODS, Request, check_request_size, decode_reply, decode_request, encode, encode_request
-from tiflow.rpc.callers import FORWARDED, USER
+from tiflow.master.state_reader import StateReader, current_principal, reads_stale
+from tiflow.rpc.api import (
+    METHODS,
+    CreateSchedule,
+    DeleteSchedule,
+    RenewClient,
+    Request,
+    check_request_size,
+    decode_reply,
+    decode_request,
+    encode,
+    encode_request,
+)
+from tiflow.rpc.callers import FORWARDED, ON_BEHALF, USER
 from tiflow.rpc.channels import Channels, Metadata
 from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.security import rights
+from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec.counting import has_more_values
 
 FORWARD_TIMEOUT_S = 15.0
+STREAM_REQUEST_BYTES_MAX = 32 << 10
 INLINE_VALUES_MAX = 2_000  #: a request with more values is counted and decoded in a thread
 
 T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class Caller(Struct, frozen=True):
-    """The caller of a request."""
-
-    name: str
-    timeout_s: float = float("inf")  #: time that the caller waits for the answer, in seconds
-    forwarded: bool = False  #: whether a follower has forwarded the request
-    by_master: bool = False  #: whether a master has sent it; verified only with certificates
-
-
 class Api:
-    """Dispatches each request to the service method with its name in lower case: `cancel_job(request, caller)`.
-    `leader` raises NotLeader if this master is not the leader."""
+    """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
+    case: `cancel_job(request, caller)`."""
 
     subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
 
-    def __init__(self, name: str, leader: Callable[[], object], channels: Channels, *services: object) -> None:
-        self._name = name
-        self._leader = leader
+    def __init__(self, name: str, reader: StateReader, channels: Channels, audit: Audit, *services: object) -> None:
+        self.own = Caller(Principal(MASTER, name))  #: this master as a caller
+        self.limits = Limits()
+        self._reader = reader
+        self._audit = audit
+        self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._channels = channels
         self._handlers: dict[type[Request[Any]], Callable[..., Any]] = {
             kind: next(getattr(service, method) for service in services if hasattr(service, method))
@@ -52,36 +74,86 @@ class Api:
 
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
-        current_caller.set(caller.name)
-
-        async def work() -> bytes:
-            check_request_size(kind, data)
-            self._check_leader(kind)
-            return encode(await self._handlers[kind](await _decode(kind, data), caller))
-
+        # a pool must keep its lease while its other calls wait
+        allowance = await self._admit(kind, data, caller, waits=kind is not RenewClient)
         try:
-            reply: bytes = await _guarded(kind, work)
-            return reply
-        except NotLeader as error:
-            leader = _address(error, caller)
-        try:
+            try:
+                reply: bytes = await _guarded(kind, lambda: self._answer_here(kind, data, caller))
+                return reply
+            except NotLeader as error:
+                leader = _address(error, caller)
             return await self._channels.forward(
-                leader, kind, data, timeout_s=FORWARD_TIMEOUT_S, metadata=self._metadata(caller)
+                leader, kind, data, timeout_s=FORWARD_TIMEOUT_S, metadata=on_behalf(self.own.name, caller)
             )
         except grpc.RpcError as failure:
             raise _forward_error(failure, leader, kind) from None
+        finally:
+            if allowance is not None:
+                allowance.leave(len(data))
+
+    async def _admit(
+        self, kind: type[Request[Any]], data: bytes, caller: Caller, *, waits: bool = True
+    ) -> Allowance | None:
+        """Check what is known before the request is decoded, and wait for the turn of its caller."""
+        principal = caller.principal
+        current_caller.set(principal.name)
+        current_principal.set(principal)
+        try:
+            right = rights.check(principal, kind.__name__)
+            check_request_size(kind, data)
+            if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
+                return None
+            allowance = self.limits.of(principal)
+            await allowance.enter(len(data), submits=right.submits)
+            return allowance
+        except (PermissionDenied, Throttled) as error:
+            self._audit.record(principal, caller.peer, kind.__name__, error.code)
+            raise
+
+    async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
+        self._check_leader(kind)
+        request = await _decode(kind, data)
+        if type(request) is CreateSchedule or type(request) is DeleteSchedule:
+            # the name must not pass to another project between the check and the command
+            async with self._schedules.setdefault(request.name, asyncio.Lock()):
+                return encode(await self._handle(request, caller))
+        return encode(await self._handle(request, caller))
+
+    async def _handle(self, request: Request[Any], caller: Caller) -> Any:
+        """Check the object of a request, and return the reply or the stream of replies."""
+        kind, principal, outcome = type(request), caller.principal, "CANCELLED"
+        right = rights.RIGHTS[kind.__name__]
+        try:
+            if principal.projects:
+                request, uid = await check_projects(self._reader, principal, right, request)
+                caller = replace(caller, job_uid=uid)
+            elif principal.kind == EXECUTOR and right.uid:
+                check_placed(self._reader.state, principal, request)
+            reply = self._handlers[kind](request, caller)
+            reply, outcome = reply if kind.streams else await reply, "OK"
+            return reply
+        except Exception as error:
+            outcome = error.code if isinstance(error, TiflowError) else Internal.code
+            raise
+        finally:
+            if not kind.reads or right.is_audited or outcome == PermissionDenied.code:
+                self._audit.record(principal, caller.peer, kind.__name__, outcome, request)
 
     async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncGenerator[bytes, None]:
         """Yield the encoded answers of a streaming method. See `answer`."""
-        current_caller.set(caller.name)
+        if len(data) > STREAM_REQUEST_BYTES_MAX:
+            raise InvalidArgument(
+                f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
+            )
+        if (allowance := await self._admit(kind, data, caller)) is not None:
+            allowance.leave(len(data))  # open streams have a limit of their own
         parts: AsyncGenerator[Any, None] | None = None
 
         async def work() -> bytes | None:
             nonlocal parts
             if parts is None:
-                check_request_size(kind, data)
                 self._check_leader(kind)
-                parts = self._handlers[kind](await _decode(kind, data), caller)
+                parts = await self._handle(await _decode(kind, data), caller)
             part = await anext(parts, None)
             return None if part is None else encode(part)
 
@@ -94,7 +166,7 @@ class Api:
         finally:
             if parts is not None:
                 await parts.aclose()
-        call: Any = self._channels.forward_stream(leader, kind, data, metadata=self._metadata(caller))
+        call: Any = self._channels.forward_stream(leader, kind, data, metadata=on_behalf(self.own.name, caller))
         try:
             async for part in call:
                 yield part
@@ -105,20 +177,22 @@ class Api:
 
     # ---- for the REST API: `web.route.Master`
 
-    async def ask(self, request: Request[T], by: str) -> T:
+    async def ask(self, request: Request[T], by: Caller) -> T:
         kind = type(request)
-        return decode_reply(kind, await self.answer(kind, encode_request(request), Caller(by, FORWARD_TIMEOUT_S)))
+        return decode_reply(
+            kind, await self.answer(kind, encode_request(request), replace(by, timeout_s=FORWARD_TIMEOUT_S))
+        )
 
-    async def stream(self, request: Request[T], by: str) -> AsyncGenerator[T, None]:
-        async with aclosing(self.answers(type(request), encode_request(request), Caller(by))) as parts:
+    async def stream(self, request: Request[T], by: Caller) -> AsyncGenerator[T, None]:
+        async with aclosing(self.answers(type(request), encode_request(request), by)) as parts:
             async for part in parts:
                 yield decode_reply(type(request), part)
 
     def allow_stale(self, allowed: bool) -> None:
         reads_stale.set(allowed)
 
-    async def compute(self, work: Callable[[], T], by: str) -> T:
-        current_caller.set(by)
+    async def compute(self, work: Callable[[], T], by: Caller | None) -> T:
+        current_caller.set(by.name if by else "")
         return await offload(work)
 
     async def next_turn(self) -> None:
@@ -127,10 +201,12 @@ class Api:
     def _check_leader(self, kind: type[Request[Any]]) -> None:
         """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""
         if not kind.anywhere:
-            self._leader()
+            _ = self._reader.reading_leader
 
-    def _metadata(self, caller: Caller) -> Metadata:
-        return (FORWARDED, self._name), (USER, caller.name.encode())
+
+def on_behalf(master: str, caller: Caller) -> Metadata:
+    """Return the metadata with which a master forwards a call. Older leaders read only the name."""
+    return (FORWARDED, master), (USER, caller.name.encode()), (ON_BEHALF, encode((caller.principal, caller.peer)))
 
 
 def method_name(kind: type[Request[Any]]) -> str:

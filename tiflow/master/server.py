@@ -11,16 +11,18 @@ import grpc
 from tiflow import __version__
 from tiflow.connections import HANDSHAKE_S
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
+from tiflow.master.access.authorization import check_hello
+from tiflow.master.access.gate import Gate
 from tiflow.master.leader import LeaseNotEnded
 from tiflow.master.relay import Relay
-from tiflow.master.requests import Api, Caller
+from tiflow.master.requests import Api
 from tiflow.master.service import Service
 from tiflow.master.turns import Turns
 from tiflow.rpc import channel, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
-from tiflow.rpc.callers import Callers, was_forwarded
+from tiflow.security.principal import EXECUTOR
 
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
@@ -43,10 +45,10 @@ class ServerCounts:
 class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves the methods of `rpc.api`."""
 
-    def __init__(self, api: Api, callers: Callers, counts: ServerCounts) -> None:
+    def __init__(self, api: Api, gate: Gate, counts: ServerCounts) -> None:
         self._counts = counts
         self._api = api
-        self._callers = callers
+        self._gate = gate
         self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
 
     def service(self, call: Any) -> Any:
@@ -61,12 +63,13 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         async def answer(data: bytes, context: Any) -> bytes:
             code = "CANCELLED"
             try:
+                caller = await self._gate.caller(name if kind else "other", context)
                 if kind is None:
                     raise FailedPrecondition(
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
                         "same release"
                     )
-                reply, code = await self._api.answer(kind, data, self._caller(context)), "OK"
+                reply, code = await self._api.answer(kind, data, caller), "OK"
                 return reply
             except TiflowError as error:
                 code = error.code
@@ -78,7 +81,9 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             assert kind is not None
             code = "CANCELLED"
             try:
-                async with aclosing(self._api.answers(kind, data, self._caller(context))) as parts:
+                caller = await self._gate.caller(name, context)
+                parts = self._api.answers(kind, data, caller)
+                async with self._gate.authenticator.while_valid(caller.principal), aclosing(parts):
                     async for part in parts:
                         await context.write(part)
                 code = "OK"
@@ -92,25 +97,17 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             return grpc.unary_stream_rpc_method_handler(answers)
         return grpc.unary_unary_rpc_method_handler(answer)
 
-    def _caller(self, context: Any) -> Caller:
-        left_s = context.time_remaining()
-        # end a little before the caller's deadline, so that the caller receives the reason
-        timeout_s = float("inf") if left_s is None else max(0.0, left_s - 0.2)
-        forwarded = was_forwarded(context)
-        by_master = forwarded and bool(self._callers.forwarder(context))
-        return Caller(self._callers.name(context), timeout_s, forwarded, by_master)
-
 
 class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
     for those that cannot reach it."""
 
-    def __init__(self, service: Service, relay: Relay, callers: Callers, counts: ServerCounts) -> None:
+    def __init__(self, service: Service, relay: Relay, gate: Gate, counts: ServerCounts) -> None:
         self._counts = counts
         self._service = service
         self._relay = relay
         self._turns = Turns(OPENED_AT_ONCE)
-        self._callers = callers
+        self._gate = gate
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
         first = await anext(messages, None)
@@ -118,16 +115,19 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
             return
         await self._turns.wait()  # all executors come at once after an election
-        caller = self._callers.name(context)
+        caller = await self._gate.caller("Sessions/Session", context)
         try:
             leader = self._service.leader
-            session = await leader.open_session(first.hello, caller, self._callers.forwarder(context))
+            check_hello(self._service.state, caller.principal, first.hello)
+            session = await leader.open_session(first.hello, caller.name, caller.forwarded)
+            session.is_proven = caller.principal.kind == EXECUTOR
         except (Rejected, LeaseNotEnded) as error:
+            self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", error.code)
             await context.write(pb.LeaderMessage(refused=pb.Refused(code=error.code, reason=str(error))))
             return
         except TiflowError as error:
             address = error.leader if isinstance(error, NotLeader) else None
-            if address and address in first.hello.unreachable[:UNREACHABLE_MAX] and not was_forwarded(context):
+            if address and address in first.hello.unreachable[:UNREACHABLE_MAX] and not caller.forwarded:
                 await self._relay.run(address, caller, first, messages, context)
             else:
                 await context.write(pb.LeaderMessage(redirect=pb.Redirect(leader=address or "")))

@@ -15,7 +15,6 @@ from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.proposer import Proposer
-from tiflow.master.requests import Caller
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.task_list import get_grid
@@ -44,6 +43,7 @@ from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ArchivedJob, Group, Job, Story, job_state
 from tiflow.sched.story import steps_of, steps_of_task
+from tiflow.security.principal import Caller
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length, is_generated_id
 from tiflow.spec.views import (
@@ -219,17 +219,19 @@ class Service(StateReader):
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        return await self._order(CancelJob(request.id, by=caller.name, reason=request.reason))
+        return await self._order(CancelJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        return await self._order(PauseJob(request.id, by=caller.name, reason=request.reason))
+        return await self._order(PauseJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        return await self._order(ResumeJob(request.id, by=caller.name, reason=request.reason))
+        return await self._order(ResumeJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         return await self.run_again(
-            RetryTasks(request.id, request.token, group=request.group, tasks=request.tasks, by=caller.name)
+            RetryTasks(
+                request.id, request.token, caller.job_uid, group=request.group, tasks=request.tasks, by=caller.name
+            )
         )
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
@@ -255,7 +257,7 @@ class Service(StateReader):
         try:
             await self._proposer.propose(command)
         except NotFound:
-            if (archived := await self.archived(command.job_id)) is not None:
+            if (archived := await self.archived(command.job_id, command.uid)) is not None:
                 return job_info(archived, archived.jobs[command.job_id])
             await self._proposer.propose(command)  # it may have been unarchived in the meantime
         leader.wake()  # send the change to the executors
@@ -265,10 +267,10 @@ class Service(StateReader):
         """Delete the job, and archived jobs with the same id."""
         leader, archive = self.leader, self.archive
         job = self.state.jobs.get(request.id)
-        uid_max = self.state.revision  # jobs that are submitted later with the same id are not deleted
+        uid_max = caller.job_uid or self.state.revision  # later jobs with the same id are not deleted
         in_state = True
         try:
-            await self._proposer.propose(DeleteJob(request.id))
+            await self._proposer.propose(DeleteJob(request.id, caller.job_uid))
         except NotFound:
             in_state = False
         state = self.state

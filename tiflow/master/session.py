@@ -39,6 +39,7 @@ class Session:
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.relay = ""  #: name of the master that relays the session; "": none
+        self.is_proven = False  #: whether the executor has proven its name
         self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's

@@ -46,14 +46,19 @@ class Member(Struct, frozen=True):
 
 
 class Security(Protocol):
-    """Mutual TLS between members."""
+    """How members prove to each other that they are members. Without TLS, the first three methods return None."""
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return credentials for one connection attempt. The peer's certificate must name the host of its address."""
+    def channel_credentials(self) -> grpc.ChannelCredentials | None:
+        """Return credentials for one connection attempt."""
 
-    def context(self, *, server_side: bool) -> ssl.SSLContext:
-        """Return a context for one connection without gRPC. Both sides must present a certificate, and the server's
-        must name the host of its address. Raises OSError."""
+    def context(self, *, server_side: bool) -> ssl.SSLContext | None:
+        """Return a context for one connection without gRPC. Both sides must present a certificate. Raises OSError."""
+
+    def master_host(self, host: str) -> str | None:
+        """Return the name that the certificate of a member on `host` must have."""
+
+    def channel_options(self, address: str) -> list[tuple[str, str]]:
+        """Return further options of a channel to a member."""
 
     def is_for(self, context: Any, host: str) -> bool:
         """Whether the client certificate of a gRPC call names `host`; `context` is the servicer context."""

@@ -19,7 +19,11 @@ CHANNEL_OPTIONS: Final = [
 def open_channel(address: str, security: Security | None, connect_timeout_s: float) -> grpc.aio.Channel:
     """Return a new channel, which resolves the name in `address` again."""
     # despite its name, the timeout of connecting, including the handshakes of TLS and HTTP/2
-    options = [*CHANNEL_OPTIONS, ("grpc.min_reconnect_backoff_ms", round(connect_timeout_s * 1000))]
-    if security is None:
+    options: list[tuple[str, int | str]] = [
+        *CHANNEL_OPTIONS,
+        ("grpc.min_reconnect_backoff_ms", round(connect_timeout_s * 1000)),
+    ]
+    options += security.channel_options(address) if security else []
+    if (credentials := security.channel_credentials() if security else None) is None:
         return grpc.aio.insecure_channel(address, options)
-    return grpc.aio.secure_channel(address, security.channel_credentials(), options)
+    return grpc.aio.secure_channel(address, credentials, options)

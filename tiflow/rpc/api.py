@@ -15,6 +15,9 @@ from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar, get_ar
 from msgspec import Meta, Struct, msgpack
 
 from tiflow.errors import Internal, InvalidArgument
+from tiflow.security import tokens
+from tiflow.security.principal import Principal
+from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
@@ -42,11 +45,14 @@ from tiflow.spec.views import (
 SERVICE = "tiflow.v1.Tiflow"  #: name of the gRPC service
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
+TTL_MS_MAX = 3_650 * 86_400_000
 
 Reply = TypeVar("Reply")
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
 AtMs: TypeAlias = Annotated[Millis, Meta(ge=0, le=4_102_444_800_000)]  #: until the year 2100
 Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
+TokenId: TypeAlias = Annotated[str, Meta(pattern=f"^{tokens.ID}$", max_length=12)]
+Digest: TypeAlias = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -514,7 +520,56 @@ class MoveMetadata(Request[MoveInfo], frozen=True):
     to: Text  #: "masters", or the URL of a database
 
 
+# ---- access
+
+
+class GetCaller(Request[Principal], frozen=True):
+    reads = True
+    anywhere = True
+
+
+class CreateToken(Request[TokenInfo], frozen=True):
+    """Accept a token that the client has drawn, so that the request can be repeated."""
+
+    id: TokenId
+    digest: Digest
+    name: Text
+    role: Text
+    projects: tuple[Text, ...] = ()
+    ttl_ms: Annotated[Millis, Meta(ge=0, le=TTL_MS_MAX)] = 0  #: 0: it never expires
+
+
+class ListTokens(Request[tuple[TokenInfo, ...]], frozen=True):
+    reads = True
+
+
+class RevokeToken(Request[TokenInfo], frozen=True):
+    id: TokenId
+
+
+class RevokeCertificates(Request[None], frozen=True):
+    name: Text
+
+
+class RequireAuth(Request[None], frozen=True):
+    """Refuse callers without an identity, which an upgraded cluster accepts until then."""
+
+
 # ---- only between masters
+
+
+class Authenticate(Request[Principal], frozen=True):
+    """Return the principal of a token that a follower does not know."""
+
+    reads = True
+    token: Text
+
+
+class ShareToken(Request[None], frozen=True):
+    """Let all masters accept the token in the data directory of one of them."""
+
+    id: TokenId
+    digest: Digest
 
 
 class ReadArchive(Request[bytes], frozen=True):

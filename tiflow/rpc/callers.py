@@ -1,22 +1,31 @@
-"""Names of callers, for the history of jobs. They are not used for authorization.
-
-With TLS, the name is the common name of the caller's certificate. Without TLS, it is the name that the caller sends
-or else its address, and neither is verified. A follower that forwards a call sends the name of the original caller.
-With TLS, this name is only accepted from a master, whose certificate has to contain its host, as in Raft.
-"""
+"""What a gRPC call shows about its caller, and the guard in front of the services of a server."""
 
 import getpass
+import inspect
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, aclosing
+from functools import lru_cache
 from typing import Any
 from urllib.parse import unquote
 
-from tiflow.rpc.tls import Tls
+import grpc
+from msgspec.structs import replace
+
+from tiflow.errors import TiflowError
+from tiflow.rpc import guest, status
+from tiflow.rpc.local import MARK, LocalKey
+from tiflow.rpc.tls import Credentials, Tls
+from tiflow.security.principal import Principal
 from tiflow.spec.model import BY_CHARS_MAX
 
-FORWARDED = "tiflow-forwarded"  #: metadata key of calls from a follower, which are not forwarded again
-USER = "tiflow-user-bin"  #: metadata key of the caller's name in UTF-8; keys without `-bin` only allow ASCII
+# keys of the metadata; those without `-bin` only allow ASCII
+AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
+FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
+ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
+USER = "tiflow-user-bin"  #: name of a caller that has no identity, in UTF-8
+KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
 
 def own_name() -> str:
@@ -28,41 +37,73 @@ def own_name() -> str:
     return printable(f"{user}@{socket.gethostname()}")
 
 
-class Callers:
-    """Determines the names of a master's callers. `masters` are the addresses of all masters."""
+class Connections:
+    """Identifies callers by what their connection proves. `addresses` are those of this server."""
 
-    def __init__(self, tls: Tls | None, masters: Iterable[str]) -> None:
-        self._tls = tls
-        self._hosts = sorted({address.rpartition(":")[0].strip("[]") for address in masters})
+    def __init__(self, credentials: Credentials, addresses: Iterable[str]) -> None:
+        self.uses_tls = isinstance(credentials, Tls)
+        self._credentials = credentials
+        self._ports = tuple({address.rpartition(":")[2] for address in addresses})
+        self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
 
-    def name(self, context: Any) -> str:
-        """Return the caller's name in a call with this server context: at most BY_CHARS_MAX printable characters."""
-        sent = printable(_metadata(context).get(USER, b"")) if self._accepts_sent_name(context) else ""
-        return sent or _common_name(context) or printable(_host(context.peer()))
+    def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
+        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`."""
+        if not self.uses_tls:
+            agent = metadata.get("user-agent", "")
+            return self.by_proof(agent) if MARK in agent else None
+        shown = context.auth_context()
+        (certificate,) = shown["x509_pem_cert"]
+        if certificate == guest.CERTIFICATE:
+            return None
+        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))))
 
-    def forwarder(self, context: Any) -> str:
-        """Return the name of the master that has forwarded a call; "" if none has."""
-        return printable(_metadata(context).get(FORWARDED, "")) if self._accepts_sent_name(context) else ""
-
-    def _accepts_sent_name(self, context: Any) -> bool:
-        if self._tls is None:
-            return True
-        return was_forwarded(context) and any(self._tls.is_for(context, host) for host in self._hosts)
-
-
-def was_forwarded(context: Any) -> bool:
-    return FORWARDED in _metadata(context)
-
-
-def _metadata(context: Any) -> dict[str, Any]:
-    return dict(context.invocation_metadata() or ())
+    def _by_proof(self, proof: Any) -> Principal | None:
+        if isinstance(self._credentials, LocalKey):
+            return self._credentials.identify(proof, self._ports)
+        principal = self._credentials.identify(proof) if self._credentials else None
+        return principal and replace(principal, name=printable(principal.name))
 
 
-def _common_name(context: Any) -> str:
-    return printable(next(iter(context.auth_context().get("x509_common_name", ())), b""))
+class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """Stands in for a server when services are added. Each of their calls runs within `admit("Service/Method",
+    request, context)`, which refuses it by raising TiflowError. An interceptor would also slow down other calls."""
+
+    def __init__(self, server: Any, admit: Callable[[str, Any, Any], AbstractAsyncContextManager[Any]]) -> None:
+        self._admit = admit
+        self._services: list[Any] = []
+        server.add_generic_rpc_handlers((self,))
+
+    def add_generic_rpc_handlers(self, services: Iterable[Any]) -> None:
+        self._services += services
+
+    def add_registered_method_handlers(self, *_: object) -> None:
+        """Generated code adds each service in both ways."""
+
+    def service(self, call: Any) -> Any:
+        handler = next(filter(None, (one.service(call) for one in self._services)), None)
+        if handler is None:
+            return None
+        kind = "_".join(
+            "stream" if many else "unary" for many in (handler.request_streaming, handler.response_streaming)
+        )
+        serve, name = getattr(handler, kind), call.method.rpartition(".")[2]
+
+        async def guarded(request: Any, context: Any) -> Any:
+            try:
+                async with self._admit(name, request, context):
+                    if not inspect.isasyncgenfunction(serve):
+                        return await serve(request, context)
+                    async with aclosing(serve(request, context)) as replies:
+                        async for reply in replies:
+                            await context.write(reply)
+            except TiflowError as error:
+                await status.abort(context, error)
+
+        return handler._replace(**{kind: guarded})
 
 
-def _host(peer: str) -> str:
+@lru_cache(KNOWN_MAX)
+def host_of(peer: str) -> str:
     """Return the host of a peer such as `ipv4:HOST:PORT` or `ipv6:%5BHOST%5D:PORT`."""
     return unquote(peer).partition(":")[2].rpartition(":")[0].strip("[]")
 
@@ -73,4 +114,4 @@ def printable(text: bytes | str) -> str:
         text = text.decode(errors="replace")
     if not text.isprintable():
         text = "".join(char for char in text if char.isprintable())
-    return text.strip()[:BY_CHARS_MAX]
+    return text.strip()[:BY_CHARS_MAX].rstrip()

@@ -6,11 +6,12 @@ import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -18,13 +19,22 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.rpc.tls import MASTER_HOST
+from tiflow.security.files import write_file
+from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, UNVERIFIED, Principal, from_uri, to_uri
 from tiflow.values import show
 
 CA: Final = "ca"
 HOSTS_MAX: Final = 64
 CLOCK_SKEW: Final = timedelta(minutes=10)  #: certificates are valid this long before they were created
+CHAIN_MAX: Final = 8
+#: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. A revocation
+#: applies to older certificates, and their validity does not show the exact time.
+_SERIAL_MARK: Final = 0x7469_666C
+_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 
 class Paths(NamedTuple):
@@ -48,7 +58,7 @@ def create_authority(directory: Path, days: int) -> Path:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "tiflow CA")])
     usage = {key: key in ("key_cert_sign", "crl_sign") for key in _KEY_USAGES}
     certificate = (
-        _builder(name, name, key, days)
+        _builder(name, name, key.public_key(), timedelta(days))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(x509.KeyUsage(**usage), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -58,43 +68,120 @@ def create_authority(directory: Path, days: int) -> Path:
     return target
 
 
-def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Paths:
-    """Create a certificate for clients and servers.
+class Authority:
+    """A CA with its private key. Raises FailedPrecondition if its files cannot be used."""
 
-    Args:
-        directory: Directory of the CA, in which the new files are created.
-        name: Common name, and name of the files.
-        hosts: Host names and IP addresses for which the certificate is valid.
-        days: Number of days for which it is valid.
+    def __init__(self, path: Path, key_path: Path, cluster: str = DEFAULT_CLUSTER) -> None:
+        self.path, self._cluster = path, cluster
+        try:
+            certificates = x509.load_pem_x509_certificates(path.read_bytes())
+            key = load_pem_private_key(key_path.read_bytes(), None)
+        except FileNotFoundError as error:
+            raise FailedPrecondition(
+                f"{error.filename} not found; create a certificate authority with `tiflow cert ca {path.parent}`"
+            ) from None
+        except (OSError, ValueError, TypeError) as error:
+            raise FailedPrecondition(f"{path.parent}: the certificate authority cannot be read ({error})") from None
+        own = [one for one in certificates if one.public_key() == key.public_key()]
+        if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+            raise FailedPrecondition(f"{key_path}: must be the EC or RSA key of a certificate in {path}")
+        self.certificate, self._key = own[0], key
+
+    def sign(self, public_key: Any, principal: Principal, hosts: Sequence[str], validity: timedelta) -> bytes:
+        """Return a certificate as PEM. Raises InvalidArgument if a host is invalid."""
+        if len(hosts) > HOSTS_MAX:
+            raise InvalidArgument(f"--host: must be given at most {HOSTS_MAX} times, got {len(hosts)}")
+        _check_not_reserved("NAME", principal.name)
+        names = [_general_name(host) for host in dict.fromkeys(hosts)]
+        names += [x509.DNSName(MASTER_HOST)] * (principal.kind == MASTER)
+        names += [x509.UniformResourceIdentifier(to_uri(principal, self._cluster))] * (principal.kind != UNVERIFIED)
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, principal.name[:64])])
+        usage = {key: key == "digital_signature" for key in _KEY_USAGES}
+        # without hosts it must not be a server's, because the common name would count as its host
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
+        builder = (
+            _builder(subject, self.certificate.subject, public_key, validity)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(x509.KeyUsage(**usage), critical=True)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
+        )
+        if names:
+            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    def issue(self, directory: Path, stem: str, principal: Principal, hosts: Sequence[str], days: int) -> Paths:
+        """Create a key and its certificate: STEM-key.pem and STEM.pem."""
+        key, (target, key_target) = ec.generate_private_key(ec.SECP256R1()), _files(directory, stem)
+        _write(target, self.sign(key.public_key(), principal, hosts, timedelta(days)), key_target, key)
+        return Paths(str(self.path), str(target), str(key_target))
+
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        if known := _extension(self.certificate, x509.SubjectKeyIdentifier):  # other tools compute it differently
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+
+
+def issue(
+    directory: Path, principal: Principal, hosts: Sequence[str], days: int, cluster: str = DEFAULT_CLUSTER
+) -> Paths:
+    """Create a certificate in the directory of a CA. Its files have the name of the principal.
 
     Raises:
         InvalidArgument: A name is invalid.
         FailedPrecondition: The directory contains no CA.
     """
-    if name == CA or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
-        raise InvalidArgument(
-            f"NAME = {show(name)}: must be 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved for the CA"
-        )
-    if len(hosts) > HOSTS_MAX:
-        raise InvalidArgument(f"--host: must be given at most {HOSTS_MAX} times, got {len(hosts)}")
-    names = [_general_name(host) for host in dict.fromkeys(hosts)]
-    authority, signer = _authority(directory)
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    usage = {key: key == "digital_signature" for key in _KEY_USAGES}
-    uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    builder = (
-        _builder(subject, authority.subject, key, days)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.KeyUsage(**usage), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
+    for key, name in (("NAME", principal.name), ("--cluster", cluster)):
+        if name in (CA, f"{CA}-key") or not re.fullmatch(_NAME, name):
+            raise InvalidArgument(
+                f"{key} = {show(name)}: must be 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved for the CA"
+            )
+    return Authority(*_files(directory, CA), cluster).issue(directory, principal.name, principal, hosts, days)
+
+
+def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
+    """Return the cluster and the principal that a certificate names; without one valid URI, "" and UNVERIFIED."""
+    names = _extension(certificate, x509.SubjectAlternativeName) or ()
+    found = [
+        one for name in names if isinstance(name, x509.UniformResourceIdentifier) if (one := from_uri(name.value))
+    ]
+    cluster, principal = found[0] if len(found) == 1 else ("", Principal(UNVERIFIED, common_name(certificate)))
+    mark, issued_at_ms = divmod(certificate.serial_number >> 80, 1 << 48)
+    if mark != _SERIAL_MARK:
+        issued_at_ms = int(certificate.not_valid_before_utc.timestamp()) * 1_000
+    return cluster, replace(
+        principal,
+        proof="certificate",
+        proof_id=f"{certificate.serial_number:x}",
+        issued_at_ms=issued_at_ms,
+        expires_at_ms=int(certificate.not_valid_after_utc.timestamp()) * 1_000,
     )
-    if names:
-        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-    target, key_target = _files(directory, name)
-    _write(target, builder.sign(signer, hashes.SHA256()).public_bytes(Encoding.PEM), key_target, key)
-    return Paths(str(_files(directory, CA)[0]), str(target), str(key_target))
+
+
+def common_name(certificate: x509.Certificate) -> str:
+    return next((str(one.value) for one in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)), "")
+
+
+def is_signed(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
+    """Whether a CA has signed the first certificate, directly or through the intermediate ones that follow it."""
+    current = chain[0]
+    for issuer in chain[1:CHAIN_MAX]:
+        is_ca = getattr(_extension(issuer, x509.BasicConstraints), "ca", False)
+        if is_ca and not any(_issued(current, one) for one in authorities) and _issued(current, issuer):
+            current = issuer
+    return any(_issued(current, one) for one in authorities)
+
+
+def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _extension(certificate: x509.Certificate, kind: type[x509.ExtensionType]) -> Any:
+    return next((one.value for one in certificate.extensions if isinstance(one.value, kind)), None)
 
 
 _KEY_USAGES: Final = (
@@ -110,18 +197,16 @@ _KEY_USAGES: Final = (
 )
 
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
-) -> x509.CertificateBuilder:
+def _builder(subject: x509.Name, issuer: x509.Name, public_key: Any, validity: timedelta) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
+        .public_key(public_key)
+        .serial_number((_SERIAL_MARK << 48 | int(now.timestamp() * 1_000)) << 80 | int.from_bytes(os.urandom(10)))
         .not_valid_before(now - CLOCK_SKEW)
-        .not_valid_after(now + timedelta(days=days))
+        .not_valid_after(now + validity)
     )
 
 
@@ -132,23 +217,13 @@ def _general_name(host: str) -> x509.GeneralName:
         pass
     if len(host) > 253 or not re.fullmatch(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?", host):
         raise InvalidArgument(f"--host = {show(host)}: must be an IP address or a host name, without a port")
+    _check_not_reserved("--host", host)
     return x509.DNSName(host)
 
 
-def _authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    target, key_target = _files(directory, CA)
-    try:
-        certificate = x509.load_pem_x509_certificate(target.read_bytes())
-        key = load_pem_private_key(key_target.read_bytes(), None)
-    except FileNotFoundError as error:
-        raise FailedPrecondition(
-            f"{error.filename} not found; create a certificate authority with `tiflow cert ca {directory}`"
-        ) from None
-    except ValueError as error:
-        raise FailedPrecondition(f"{directory}: the certificate authority cannot be read ({error})") from None
-    if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise FailedPrecondition(f"{key_target}: is not a key that `tiflow cert ca` created")
-    return certificate, key
+def _check_not_reserved(key: str, name: str) -> None:
+    if MASTER_HOST.partition(".")[2] in name.lower():
+        raise InvalidArgument(f"{key} = {show(name)}: is reserved for masters; use another name")
 
 
 def _files(directory: Path, name: str) -> tuple[Path, Path]:
@@ -156,10 +231,5 @@ def _files(directory: Path, name: str) -> tuple[Path, Path]:
 
 
 def _write(target: Path, pem: bytes, key_target: Path, key: ec.EllipticCurvePrivateKey) -> None:
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    for path, data, mode in ((key_target, secret, 0o600), (target, pem, 0o644)):
-        draft = path.with_name(f".{path.name}.new")
-        draft.unlink(missing_ok=True)
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-        draft.replace(path)
+    write_file(key_target, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    write_file(target, pem, mode=0o644)

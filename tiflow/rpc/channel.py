@@ -9,16 +9,19 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 import grpc
 
-from tiflow.errors import NoSpace, NotLeader, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import NoSpace, NotLeader, OutcomeUnknown, Throttled, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.callers import USER, own_name
+from tiflow.rpc.callers import AUTHORIZATION, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.rpc.tls import Tls, open_channel
+from tiflow.security.tokens import ClientToken
+from tiflow.values import is_loopback
 
 Reply = TypeVar("Reply")
 
@@ -62,7 +65,8 @@ class MasterChannel:
         addresses: Addresses of some or all masters.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
-        tls: Certificates for mutual TLS.
+        tls: Certificates for TLS.
+        token: See `ClientToken`. A client with a certificate uses only a token that is given here.
     """
 
     def __init__(
@@ -72,19 +76,31 @@ class MasterChannel:
         *,
         refused_s: float | None = None,
         tls: Tls | None = None,
+        token: str = "",
     ) -> None:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.tls = tls
-        #: metadata of writes with the caller's name; with TLS it is in the certificate
-        self._metadata = ((USER, own_name().encode()),) if tls is None else None
+        self._token = ClientToken(addresses, token) if token or not (tls and tls.cert_path) else None
+        self._name = ((USER, own_name().encode()),) if tls is None else ()
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[str, Any] = {}  #: address → channel
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self._calls = 0  #: since the last search for the leader
         self._searched_s = float("-inf")
+
+    def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
+        """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
+        token = self._token and (self.tls or _is_local(address)) and self._token.get(address)
+        return ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
+
+    def only(self, address: str, timeout_s: float) -> "MasterChannel":
+        """Return a new channel to one master, with the same credentials."""
+        channel = MasterChannel((address,), timeout_s, tls=self.tls)
+        channel._token = self._token
+        return channel
 
     def call(
         self,
@@ -110,11 +126,13 @@ class MasterChannel:
         search = _Search(self, timeout_s or self.timeout_s)
         while True:
             address = search.next_address()
+            metadata = self.metadata(address)
             try:
-                metadata = self._metadata if write else None
                 call = self._channel(address).unary_unary(api.path(kind))
                 reply = call(data, timeout=search.attempt_s(), metadata=metadata)
             except grpc.RpcError as error:
+                if self._has_new_token(error, address, metadata):
+                    continue
                 try:
                     search.failed(address, error, write=write)
                 except TiflowError as verdict:
@@ -125,6 +143,10 @@ class MasterChannel:
                 search.succeeded(address)
                 self._count_call()
                 return api.decode_reply(kind, reply)
+
+    def _has_new_token(self, error: grpc.RpcError, address: str, sent: object) -> bool:
+        """Whether a call was refused because the file of its token was written only in the meantime."""
+        return error.code() is grpc.StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
 
     def _count_call(self) -> None:
         self._calls += 1
@@ -140,7 +162,9 @@ class MasterChannel:
         for address, channel in channels.items():
             with suppress(grpc.RpcError, TiflowError, ValueError):  # ValueError: the channel was closed
                 call = channel.unary_unary(api.path(api.RaftStatus))
-                reply = call(api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX)
+                reply = call(
+                    api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
+                )
                 if any(master.role == "leader" for master in api.decode_reply(api.RaftStatus, reply)):
                     self.preferred = address
                     return
@@ -158,8 +182,9 @@ class MasterChannel:
         while True:
             address = search.next_address()
             received, sent = False, request()
-            kind = type(sent)
-            call = self._channel(address).unary_stream(api.path(kind))(api.encode_request(sent), timeout=limit_s)
+            kind, metadata = type(sent), self.metadata(address)
+            method = self._channel(address).unary_stream(api.path(kind))
+            call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
             try:
                 for message in call:
                     received = True
@@ -171,6 +196,8 @@ class MasterChannel:
                 else:
                     return
             except grpc.RpcError as error:
+                if self._has_new_token(error, address, metadata):
+                    continue
                 if received and (limit_s is not None or (breaks := breaks + 1) <= BREAKS_MAX):
                     search = _Search(self, self.timeout_s)
                 if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
@@ -201,6 +228,11 @@ class MasterChannel:
             if address not in self._channels:
                 self._channels[address] = self.open_channel(address, self.tls, OPTIONS)
             return self._channels[address]
+
+
+@lru_cache
+def _is_local(address: str) -> bool:
+    return is_loopback(address.rpartition(":")[0].strip("[]"))
 
 
 class _Search:
@@ -280,7 +312,7 @@ class _Search:
                 f"no answer from {listed} in {self._timeout_s:g} s ({error}); the request may or may not have taken "
                 "effect, and repeating it is safe"
             )
-        if isinstance(self._answer, NoSpace):
+        if isinstance(self._answer, NoSpace | Throttled):
             return self._answer
         if self._answer:
             return Unavailable(
@@ -290,7 +322,7 @@ class _Search:
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
         may_need_tls = "socket closed" in str(error) and not self._master.uses_tls
-        tls = ", and does it require certificates (--ca-path, --cert-path, --key-path)" if may_need_tls else ""
+        tls = ", and does it use TLS (--ca-path)" if may_need_tls else ""
         return Unavailable(
             f"no master answered at {listed}: {error}; is the cluster up{tls}? name its masters in "
             "TIFLOW_MASTER_ADDRS"

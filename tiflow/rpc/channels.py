@@ -10,7 +10,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.channel import OPTIONS
 from tiflow.rpc.executor_reads import call_executor
-from tiflow.rpc.tls import Tls, open_aio_channel
+from tiflow.rpc.tls import Credentials, open_aio_channel
 
 Reply = TypeVar("Reply")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -21,11 +21,11 @@ CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used o
 class Channels:
     """Channels that are opened at the first call, and reopened when the certificates change."""
 
-    def __init__(self, tls: Tls | None, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
+    def __init__(self, credentials: Credentials, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
         self._options = options
-        self._tls = tls
-        self._stamp = tls.stamp() if tls is not None else ()
-        self._channels: dict[str, grpc.aio.Channel] = {}  #: address → channel, the least recently used first
+        self._credentials = credentials
+        self._stamp = credentials.stamp() if credentials is not None else ()
+        self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}  #: the least recently used first
         self._old: list[grpc.aio.Channel] = []  #: replaced channels, which may still have calls
 
     async def ask(
@@ -72,11 +72,11 @@ class Channels:
 
     def executor(self, address: str) -> Any:
         """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""
-        return rpc.ExecutorStub(self._channel(address))
+        return rpc.ExecutorStub(self._channel(address, to_master=False))
 
     def read_executor(self, address: str, uid: str, method: str, request: bytes) -> Any:
         """Return a call that yields the encoded replies of an executor."""
-        return call_executor(self._channel(address), uid, method, request)
+        return call_executor(self._channel(address, to_master=False), uid, method, request)
 
     def session(self, address: str, messages: AsyncIterator[Any], metadata: Metadata) -> Any:
         """Open the session of an executor with a master. Return the call, which yields the answers."""
@@ -85,21 +85,23 @@ class Channels:
     async def why(self, address: str, error: grpc.aio.AioRpcError) -> str:
         """Explain in one line why a call failed."""
         details = str(error.details() or error.code().name)
-        if self._tls is None:
+        if self._credentials is None:
             return details
-        return await asyncio.to_thread(self._tls.explain, address, details) or details
+        return await asyncio.to_thread(self._credentials.explain, address, details) or details
 
     async def close(self) -> None:
         for channel in (*self._old, *self._channels.values()):
             await channel.close()
 
-    def _channel(self, address: str) -> grpc.aio.Channel:
-        if self._tls is not None and (stamp := self._tls.stamp()) != self._stamp:
+    def _channel(self, address: str, *, to_master: bool = True) -> grpc.aio.Channel:
+        if self._credentials is not None and (stamp := self._credentials.stamp()) != self._stamp:
             self._stamp = stamp
             self._old += self._channels.values()
             self._channels.clear()
-        channel = self._channels.pop(address, None) or open_aio_channel(address, self._tls, self._options)
-        self._channels[address] = channel
+        channel = self._channels.pop((address, to_master), None) or open_aio_channel(
+            address, self._credentials, self._options, to_master=to_master
+        )
+        self._channels[address, to_master] = channel
         if len(self._channels) > CHANNELS_MAX:
             self._old.append(self._channels.pop(next(iter(self._channels))))
         return channel

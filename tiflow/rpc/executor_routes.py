@@ -82,7 +82,11 @@ class ExecutorRoutes:
         def through(master: str) -> Generator[Any, None, None]:
             if master:
                 relay = self._channel(master, relays=True).unary_stream(api.path(api.ReadExecutor))
-                call = relay(api.encode(api.ReadExecutor(uid, method, data)), timeout=timeout_s)
+                call = relay(
+                    api.encode(api.ReadExecutor(uid, method, data)),
+                    timeout=timeout_s,
+                    metadata=self._masters.metadata(master),
+                )
             else:
                 call = call_executor(self._channel(address), uid, method, data, timeout_s)
             on_call(call)
@@ -154,5 +158,7 @@ class ExecutorRoutes:
         with self._lock:
             if (address, relays) not in self._channels:
                 options = _RELAY_OPTIONS if relays else _DIRECT_OPTIONS
-                self._channels[address, relays] = self._masters.open_channel(address, self._masters.tls, options)
+                self._channels[address, relays] = self._masters.open_channel(
+                    address, self._masters.tls, options, to_master=relays
+                )
             return self._channels[address, relays]

@@ -1,43 +1,46 @@
-"""Mutual TLS: both sides of each connection need a certificate that the cluster's own CA has signed.
+"""TLS with the certificates of the cluster's own CA, and the channels and ports that use it.
 
-A server's certificate must contain the host to which clients connect. The certificate of a master that calls another
-one must contain its own host (`is_for`). Changed files are read again, so that certificates can be renewed without a
-restart.
+A URI in a certificate says whose it is. gRPC shows it only to servers, so the certificate of a master also has the
+host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart.
 """
 
-import inspect
 import ipaddress
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeAlias
 
 import grpc
 import grpc.aio
 from msgspec import Struct
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated
+from tiflow.rpc import guest
+from tiflow.rpc.local import LocalKey
+from tiflow.security.principal import MASTER, UNVERIFIED, Principal
 
 if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
     from cryptography import x509
 
 
+MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
 
 
-class Tls(Struct, frozen=True):
+class Tls(Struct, tag=True):
     """The certificates of a process, as paths of PEM files."""
 
     ca_path: str  #: trusted CAs
-    cert_path: str  #: certificate chain of this process
-    key_path: str  #: private key of the certificate
+    cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
+    key_path: str = ""  #: private key of the certificate
     allowed_cn: tuple[str, ...] = ()  #: common names of clients that may call this process; (): all
+    checks_masters: bool = True  #: whether masters must have MASTER_HOST, which older certificates lack
 
     @classmethod
     def given(cls, ca_path: str, cert_path: str, key_path: str, allowed_cn: Sequence[str] = ()) -> Self | None:
@@ -46,14 +49,66 @@ class Tls(Struct, frozen=True):
             return None
         tls = cls(ca_path, cert_path, key_path, tuple(allowed_cn))
         tls.check()
+        tls.checks_masters = not cert_path or tls.own()[1].kind != UNVERIFIED
         return tls
+
+    def own(self) -> tuple[str, Principal]:
+        """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
+        from tiflow.rpc.certificates import principal_of
+
+        return principal_of(_certificates("cert-path", self.cert_path, self._read()[1])[0])
+
+    def check_process(self, kind: str, host: str) -> Principal:
+        """Return the principal of a master or an executor. Raises InvalidArgument for a wrong certificate."""
+        self.check(host)
+        own = self.own()[1]
+        if own.kind not in (kind, UNVERIFIED):
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: is the certificate of {own}; create one with `tiflow cert issue DIR "
+                f"NAME --kind {kind} --host {host}`"
+            )
+        if own.kind == MASTER:
+            self.check(MASTER_HOST)
+        return own
+
+    def identify(self, chain_pem: bytes) -> Principal:
+        """Return the caller that has used a certificate, which its intermediate ones may follow, in a handshake.
+
+        Raises:
+            Unauthenticated: The CA has not signed it, or it belongs to another cluster.
+            PermissionDenied: It is not in `allowed_cn`.
+        """
+        from tiflow.rpc.certificates import common_name, is_signed, principal_of
+
+        chain = _certificates("certificate", "of the caller", chain_pem)
+        if not is_signed(chain, _certificates("ca-path", self.ca_path, self._read()[0])):
+            raise Unauthenticated("the CA of this cluster has not signed your certificate; use another one")
+        if self.allowed_cn and (name := common_name(chain[0])) not in self.allowed_cn:
+            raise PermissionDenied(
+                f"the common name of your certificate, {name}, is not in [security] cert-allowed-cn of the server"
+            )
+        (cluster, principal), own_cluster = principal_of(chain[0]), self.own()[0]
+        if cluster and own_cluster and cluster != own_cluster:
+            raise Unauthenticated(f"your certificate is for the cluster {cluster}; use one for {own_cluster}")
+        return principal
+
+    def master_host(self, host: str) -> str:
+        """Return the name that the certificate of a master on this host must have."""
+        return MASTER_HOST if self.checks_masters else host
+
+    def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
+        return [("grpc.ssl_target_name_override", MASTER_HOST)] if to_master and self.checks_masters else []
 
     def check(self, host: str | None = None) -> None:
         """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+        from tiflow.rpc.certificates import is_signed
+
         ca_pem, chain_pem, key_pem = self._read()
         authorities = _certificates("ca-path", self.ca_path, ca_pem)
+        if not self.cert_path:
+            return
         chain = _certificates("cert-path", self.cert_path, chain_pem)
         try:
             key: Any = load_pem_private_key(key_pem, None)
@@ -72,7 +127,7 @@ class Tls(Struct, frozen=True):
                 f"cert-path = {self.cert_path}: is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M} UTC, "
                 f"and now it is {now:%Y-%m-%d %H:%M}; renew the certificate, or correct the clock"
             )
-        if not any(_issued(chain[-1], authority) for authority in authorities):
+        if not is_signed(chain, authorities):
             raise InvalidArgument(
                 f"cert-path = {self.cert_path}: was not signed by the CA in ca-path = {self.ca_path}, so other "
                 "processes would reject it; use a certificate of this CA"
@@ -98,7 +153,7 @@ class Tls(Struct, frozen=True):
 
         def configuration() -> Any:
             ca, chain, key = self._read()
-            return grpc.ssl_server_certificate_configuration([(key, chain)], ca)
+            return grpc.ssl_server_certificate_configuration([(key, chain)], guest.CERTIFICATE + ca)
 
         def renewed() -> Any:
             nonlocal seen
@@ -122,7 +177,8 @@ class Tls(Struct, frozen=True):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(self.ca_path)
-        context.load_cert_chain(self.cert_path, self.key_path)
+        if self.cert_path:
+            context.load_cert_chain(self.cert_path, self.key_path)
         return context
 
     def explain(self, address: str, details: str) -> str:
@@ -142,8 +198,13 @@ class Tls(Struct, frozen=True):
             )
         except (OSError, ValueError, InvalidArgument):
             return " ".join(details.split())
-        if any(_covers(name, host) for name in names):
+        if any(_covers(name, self.master_host(host)) for name in names):
             return " ".join(details.split())
+        if self.checks_masters:
+            return (
+                f"the certificate of {address} is not that of a master; check the address, or renew the certificate "
+                "of this master (`tiflow cert issue --kind master`)"
+            )
         return (
             f"the certificate of {address} is valid for {', '.join(names) or 'no host'}, not for {host}; use one of "
             f"its hosts, or create a certificate for {host} (`tiflow cert issue --host {host}`)"
@@ -167,10 +228,6 @@ class Tls(Struct, frozen=True):
         names = context.auth_context().get("x509_subject_alternative_name", ())
         return any(_covers(name.decode(errors="replace"), host) for name in names)
 
-    def interceptors(self) -> list[grpc.aio.ServerInterceptor]:
-        """Return the interceptors with which a server only accepts callers in `allowed_cn`."""
-        return [_AllowedNames(self.allowed_cn)] if self.allowed_cn else []
-
     def stamp(self) -> tuple[tuple[int, int], ...]:
         """Return a value that changes when a file changes."""
         stamps = []
@@ -184,6 +241,8 @@ class Tls(Struct, frozen=True):
         return tuple(stamps)
 
     def _read(self) -> tuple[bytes, bytes, bytes]:
+        if not (self.cert_path or self.key_path):
+            return _read("ca-path", self.ca_path), guest.CERTIFICATE, guest.key()
         return (
             _read("ca-path", self.ca_path),
             _read("cert-path", self.cert_path),
@@ -191,18 +250,26 @@ class Tls(Struct, frozen=True):
         )
 
 
-def open_channel(address: str, tls: Tls | None, options: Sequence[tuple[str, Any]]) -> Any:
+Credentials: TypeAlias = Tls | LocalKey | None  #: None: a client without TLS, or an insecure process
+Options: TypeAlias = Sequence[tuple[str, Any]]
+
+
+def open_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
     """Open a channel for threads. Raises InvalidArgument if a certificate cannot be read."""
-    if tls is None:
-        return grpc.insecure_channel(address, options=options)
-    return grpc.secure_channel(address, tls.channel_credentials(), options=options)
+    return _open(grpc, address, credentials, options, to_master)
 
 
-def open_aio_channel(address: str, tls: Tls | None, options: Sequence[tuple[str, Any]]) -> Any:
+def open_aio_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
     """Open a channel for an event loop. Raises InvalidArgument if a certificate cannot be read."""
-    if tls is None:
-        return grpc.aio.insecure_channel(address, options=options)
-    return grpc.aio.secure_channel(address, tls.channel_credentials(), options=options)
+    return _open(grpc.aio, address, credentials, options, to_master)
+
+
+def _open(module: Any, address: str, credentials: Credentials, options: Options, to_master: bool) -> Any:
+    if credentials is not None:
+        options = [*options, *credentials.channel_options(address, to_master=to_master)]
+    if isinstance(credentials, Tls):
+        return module.secure_channel(address, credentials.channel_credentials(), options=options)
+    return module.insecure_channel(address, options=options)
 
 
 def add_port(server: grpc.aio.Server, address: str, tls: Tls | None, host: str | None = None) -> int:
@@ -215,48 +282,9 @@ def add_port(server: grpc.aio.Server, address: str, tls: Tls | None, host: str |
         return 0
 
 
-class _AllowedNames(grpc.aio.ServerInterceptor):  # type: ignore[misc]
-    def __init__(self, names: tuple[str, ...]) -> None:
-        self._names = frozenset(name.encode() for name in names)
-
-    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], details: Any) -> Any:
-        handler = await continuation(details)
-        if handler is None:
-            return None
-        streams = (handler.request_streaming, handler.response_streaming)
-        kind = "_".join("stream" if streaming else "unary" for streaming in streams)
-        make = getattr(grpc, f"{kind}_rpc_method_handler")
-        return make(self._guarded(getattr(handler, kind)), handler.request_deserializer, handler.response_serializer)
-
-    def _guarded(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        if inspect.isasyncgenfunction(method):
-
-            async def generate(request: Any, context: Any) -> Any:
-                await self._admit(context)
-                async for reply in method(request, context):
-                    yield reply
-
-            return generate
-
-        async def call(request: Any, context: Any) -> Any:
-            await self._admit(context)
-            return await method(request, context)
-
-        return call
-
-    async def _admit(self, context: Any) -> None:
-        names = context.auth_context().get("x509_common_name", ())
-        if not self._names.intersection(names):
-            listed = b", ".join(names).decode(errors="replace") or "none"
-            await context.abort(
-                grpc.StatusCode.PERMISSION_DENIED,
-                f"the common name of your certificate, {listed}, is not in [security] cert-allowed-cn of the server",
-            )
-
-
 def _read(key: str, path: str) -> bytes:
     if not path:
-        raise InvalidArgument(f"{key} is empty; TLS needs all of ca-path, cert-path and key-path")
+        raise InvalidArgument(f"{key} is empty; a certificate needs all of ca-path, cert-path and key-path")
     try:
         with Path(path).open("rb") as file:
             return file.read(FILE_BYTES_MAX)
@@ -271,16 +299,6 @@ def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
-
-
-def _issued(certificate: "x509.Certificate", authority: "x509.Certificate") -> bool:
-    from cryptography.exceptions import InvalidSignature
-
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
 
 
 def _names_of(certificate: "x509.Certificate") -> list[str]:

@@ -20,14 +20,14 @@ PROJECTS_MAX: Final = 32
 DEFAULT_CLUSTER: Final = "default"
 
 
-class Principal(Struct, frozen=True, omit_defaults=True, cache_hash=True):
+class Principal(Struct, frozen=True, cache_hash=True):
     """A caller."""
 
     kind: str  #: master, executor, user, task or unverified
-    name: str
+    name: str  #: shown in the history of jobs and in the audit log
     role: str = ""  #: of users and tasks
     projects: tuple[str, ...] = ()  #: to which the role is limited; (): all
-    proof: str = ""  #: token, certificate, local (see `security.local`) or task; "": none
+    proof: str = ""  #: token, certificate, local (see `rpc.local`) or task; "": none
     proof_id: str = ""  #: id of the token, or serial number of the certificate
     issued_at_ms: int = 0  #: of the certificate
     expires_at_ms: int = 0  #: 0: never
@@ -49,6 +49,20 @@ class Principal(Struct, frozen=True, omit_defaults=True, cache_hash=True):
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
+
+
+class Caller(Struct, frozen=True):
+    """The sender of one request."""
+
+    principal: Principal
+    peer: str = ""  #: its host
+    timeout_s: float = float("inf")  #: time that it waits for the answer, in seconds
+    forwarded: str = ""  #: name of the master that has sent the request; "": none
+    job_uid: int = 0  #: of the job whose project was checked, since its id may pass to another one; 0: no check
+
+    @property
+    def name(self) -> str:
+        return self.principal.name
 
 
 STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing or wrong

@@ -50,7 +50,7 @@ class Caller(Struct, frozen=True):
 
 
 async def get_caller(call: Call) -> Caller:
-    return Caller(call.by, "admin")
+    return Caller(call.by.name, "admin")
 
 
 async def get_raft(call: Call) -> Raft:

@@ -23,6 +23,7 @@ from starlette.types import Receive, Scope, Send
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.callers import printable
+from tiflow.security.principal import UNVERIFIED, Caller, Principal
 from tiflow.toml import suggest
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.guard import COMMON_NAME
@@ -41,18 +42,18 @@ log = structlog.get_logger()
 
 
 class Master(Protocol):
-    """What routes can use. `by` is the name of the caller. Requests take the same way as those from gRPC."""
+    """What routes can use. Requests take the same way as those from gRPC."""
 
     subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
 
-    async def ask(self, request: api.Request[T], by: str) -> T: ...
+    async def ask(self, request: api.Request[T], by: Caller) -> T: ...
 
-    def stream(self, request: api.Request[T], by: str) -> AsyncGenerator[T, None]: ...
+    def stream(self, request: api.Request[T], by: Caller) -> AsyncGenerator[T, None]: ...
 
     def allow_stale(self, allowed: bool) -> None:
         """Set whether this master answers the current request from its own copy of the state."""
 
-    async def compute(self, work: Callable[[], T], by: str) -> T:
+    async def compute(self, work: Callable[[], T], by: Caller | None) -> T:
         """Run expensive work in a thread."""
 
     async def next_turn(self) -> None:
@@ -107,7 +108,7 @@ class Call(Struct):
     """A request to a route."""
 
     master: Master
-    by: str
+    by: Caller
     url_path: str
     path: dict[str, str]
     query: Any
@@ -205,7 +206,7 @@ class Route(Struct, frozen=True):
         by = request.scope.get("state", {}).get(COMMON_NAME) or (request.client.host if request.client else "")
         return Call(
             master,
-            printable(by),
+            Caller(Principal(UNVERIFIED, printable(by))),
             request.scope["path"],
             request.path_params,
             query,

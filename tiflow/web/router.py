@@ -31,7 +31,7 @@ def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Pos
         )
 
     async def document(_: Request) -> Response:
-        return Response(json.encode(await master.compute(openapi.document, "")), media_type="application/json")
+        return Response(json.encode(await master.compute(openapi.document, None)), media_type="application/json")
 
     paths: dict[str, dict[str, Route]] = {}
     for route in ROUTES:

@@ -5,11 +5,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tiflow.errors import Unavailable
-from tiflow.master.requests import Caller
 from tiflow.master.service import Service
 from tiflow.rpc import api
 from tiflow.sched.commands import SubmitJob
 from tiflow.sched.machine import Machine
+from tiflow.security.principal import Caller, Principal
 from tiflow.spec.model import DEFAULT_RETRY, JobSpec
 
 
@@ -24,7 +24,7 @@ def service() -> Service:
 
 async def test_a_list_is_not_empty_at_the_end_of_a_move(service: Service):
     with pytest.raises(Unavailable):
-        await service.list_jobs(api.ListJobs(), Caller(""))
+        await service.list_jobs(api.ListJobs(), Caller(Principal("user", "", "admin")))
 
 
 async def test_an_id_is_not_free_because_the_archive_is_slow(service: Service):

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.master.requests import Caller
 from tiflow.master.service import Service
 from tiflow.rpc import api
 from tiflow.sched.commands import CancelJob, SubmitJob, TaskEvent, TaskEvents
 from tiflow.sched.jobs import new_groups
 from tiflow.sched.model import Job
+from tiflow.security.principal import Caller, Principal
 from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec
 
 
@@ -29,7 +29,7 @@ async def test_tasks_are_assigned_and_the_client_lease_begins_even_if_the_client
     stage.raft.open.clear()
 
     request = api.SubmitJob(spec=job("k", 1), token="t2", token_at_ms=stage.proposer.now_ms())
-    submission = asyncio.create_task(service.submit_job(request, Caller("me")))
+    submission = asyncio.create_task(service.submit_job(request, Caller(Principal("user", "me", "admin"))))
     await stage.until(lambda: stage.raft.waiting)
     submission.cancel()
     stage.raft.open.set()

@@ -24,7 +24,6 @@ from tiflow.errors import (
 from tiflow.master.archive import Archive, DatabaseArchive, MastersArchive
 from tiflow.master.metadata import OLD_FILE, metadata_url
 from tiflow.master.proposer import Proposer
-from tiflow.master.requests import Caller
 from tiflow.master.storage import backup_file
 from tiflow.master.storage.archive_copy import ArchiveCopy
 from tiflow.master.storage.backup_download import as_file
@@ -40,6 +39,7 @@ from tiflow.rpc import api
 from tiflow.sched.commands import SetStorage
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import DATABASE, MASTERS
+from tiflow.security.principal import Caller
 from tiflow.spec.record import check_format
 from tiflow.spec.views import MoveInfo
 
@@ -284,5 +284,5 @@ class StorageService:
         return await self._values.read_own(request.name)
 
     def _check_master(self, cluster_id: str, caller: Caller) -> None:
-        if not (caller.by_master and cluster_id and cluster_id == self._raft.cluster_id):
+        if not (caller.forwarded and cluster_id and cluster_id == self._raft.cluster_id):
             raise PermissionDenied("only the other masters of this cluster may call this method")

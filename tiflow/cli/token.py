@@ -1,0 +1,152 @@
+"""`tiflow token` and `tiflow whoami`."""
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
+
+if TYPE_CHECKING:
+    from tiflow.security.tokens import TokenInfo
+
+ROLE = click.Choice(("viewer", "submitter", "operator", "admin", "metrics"))
+projects_option = click.option(
+    "--project", "projects", multiple=True, metavar="NAME", help="Limit the role to a project; may be repeated."
+)
+
+
+@click.group()
+def token() -> None:
+    """Create, list and revoke tokens.
+
+    Commands use the token in --token-file, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or ~/.config/tiflow/tokens/HOST:PORT.
+    The first one is in the file admin-token in the data directory of each master.
+
+    \b
+    Roles; each of the first four includes those before it:
+      viewer     see jobs, tasks, schedules, logs and results
+      submitter  submit, pause, cancel and delete jobs and schedules
+      operator   drain executors, transfer the leadership, manage projects
+      admin      tokens, secrets, backups, upgrades and the audit log
+      metrics    read /metrics, and nothing else
+
+    \b
+    Example: tiflow token create nightly --role submitter --project research
+    """
+
+
+@token.command()
+@click.argument("name")
+@click.option("--role", required=True, type=ROLE, help="See `tiflow token --help`.")
+@projects_option
+@click.option("--ttl", metavar="DURATION", help="Time after which it expires, such as 720h. Default: never.")
+@client_options
+def create(
+    name: str, role: str, projects: tuple[str, ...], ttl: str | None, master_addrs: str | None, as_json: bool
+) -> None:
+    """Print a new token for the person or program NAME. It cannot be shown again.
+
+    \b
+    Example: tiflow token create nightly --role submitter --project research --ttl 720h
+    """
+    from tiflow.rpc.api import TTL_MS_MAX
+    from tiflow.security.tokens import parse
+    from tiflow.values import parse_duration_ms
+
+    ttl_s = None if ttl is None else parse_duration_ms(ttl, "--ttl", 1_000, TTL_MS_MAX) / 1_000
+    with connect(master_addrs) as client:
+        text = client.tokens.create(name, role, projects=projects, ttl_s=ttl_s)
+    if as_json:
+        print_json({"id": parse(text)[0], "token": text})
+    else:
+        echo(text)
+
+
+@token.command(name="list")
+@client_options
+def list_(master_addrs: str | None, as_json: bool) -> None:
+    """List tokens, without their secrets.
+
+    \b
+    Example: tiflow token list
+    """
+    with connect(master_addrs) as client:
+        tokens = client.tokens.list()
+    if as_json:
+        print_json(tokens)
+    else:
+        print_table(("ID", "NAME", "ROLE", "PROJECTS", "STATE", "EXPIRES", "CREATED", "BY"), map(_row, tokens))
+
+
+@token.command()
+@click.argument("id")
+@client_options
+def revoke(id: str, master_addrs: str | None, as_json: bool) -> None:
+    """Revoke a token, and end its open streams. Its jobs and schedules continue.
+
+    A master whose own token is revoked writes a new one into its data directory.
+
+    \b
+    Example: tiflow token revoke 3f9a1c07be52
+    """
+    with connect(master_addrs) as client:
+        info = client.tokens.revoke(id)
+    if as_json:
+        print_json(info)
+    else:
+        echo(f"token {info.id} of {info.name} is revoked")
+
+
+@token.command()
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def generate(as_json: bool) -> None:
+    """Print a random token for [security] tokens of the masters.
+
+    It needs no cluster, and is valid only where the settings name its file.
+
+    \b
+    Example: tiflow token generate > metrics-token
+    """
+    from tiflow.security.tokens import new_token
+
+    if as_json:
+        print_json({"token": new_token()})
+    else:
+        echo(new_token())
+
+
+@click.command()
+@client_options
+def whoami(master_addrs: str | None, as_json: bool) -> None:
+    """Show your name, role and projects.
+
+    \b
+    Example: tiflow whoami
+    """
+    with connect(master_addrs) as client:
+        me = client.whoami()
+    if as_json:
+        print_json(me)
+        return
+    print_fields(
+        (
+            ("name", me.name),
+            ("kind", me.kind),
+            ("role", "admin" if me.has_role("admin") else me.role),
+            ("projects", ", ".join(me.projects) or ("all" if me.has_role("viewer") else "")),
+            ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster asks for none"),
+            ("expires", _expiry(me.expires_at_ms)),
+        )
+    )
+
+
+def _row(one: "TokenInfo") -> tuple[str, ...]:
+    times = _expiry(one.expires_at_ms), ago(one.created_at_ms)
+    return one.id, one.name, one.role, ",".join(one.projects) or "*", one.state, *times, one.by
+
+
+def _expiry(at_ms: int | None) -> str:
+    if not at_ms:
+        return "never"
+    return f"in {span(left_s)}" if (left_s := at_ms / 1_000 - time.time()) > 0 else ago(at_ms)

@@ -1,0 +1,51 @@
+"""Management of tokens: `client.tokens`."""
+
+from collections.abc import Sequence
+
+from tiflow.client.options import check_type
+from tiflow.errors import InvalidArgument
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.security.tokens import TokenInfo, new_token, parse
+
+
+class Tokens:
+    """The tokens of a cluster. All methods need the role admin.
+
+    Example::
+
+        token = client.tokens.create("nightly", "submitter", projects=["research"], ttl_s=86_400)
+    """
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+
+    def create(self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = None) -> str:
+        """Return a new token. It cannot be read again, because the masters get only a digest of it.
+
+        Args:
+            name: Name of its user, for the history of jobs and the audit log.
+            role: viewer, submitter, operator, admin, or metrics.
+            projects: Projects to which the role is limited. Default: all.
+            ttl_s: Time after which it expires. Default: never.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+            NotFound: A project does not exist.
+        """
+        check_type("projects", projects, Sequence[str])
+        check_type("ttl_s", ttl_s, float | None)
+        if ttl_s is not None and not 1 <= ttl_s <= api.TTL_MS_MAX / 1_000:
+            raise InvalidArgument(f"ttl_s = {ttl_s}: must be between 1 and {api.TTL_MS_MAX // 1_000}, or None")
+        token = new_token()
+        self._masters.call(api.CreateToken(*parse(token), name, role, tuple(projects), round((ttl_s or 0) * 1_000)))
+        return token
+
+    def list(self) -> tuple[TokenInfo, ...]:
+        """List the tokens, sorted by name."""
+        return self._masters.call(api.ListTokens())
+
+    def revoke(self, id: str) -> TokenInfo:
+        """Refuse a token from now on, and end its open streams. `id` may also be the token. Raises NotFound."""
+        check_type("id", id, str)
+        return self._masters.call(api.RevokeToken(parse(id)[0] or id))

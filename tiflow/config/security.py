@@ -1,0 +1,91 @@
+"""The table `[security]` of the settings. The files that it names are checked when they are loaded."""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from tiflow.errors import InvalidArgument
+from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
+from tiflow.spec.rules import check_id
+from tiflow.toml import Where
+from tiflow.values import is_loopback, parse_address
+
+
+class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    ca_path: str = ""  #: PEM file of the trusted CA; enables TLS on all ports
+    cert_path: str = ""  #: PEM file of the certificate of this process, with intermediate certificates
+    key_path: str = ""  #: PEM file of the private key
+    #: common names of certificates that are accepted; empty: all that the CA has signed
+    cert_allowed_cn: tuple[str, ...] = ()
+    insecure: bool = False  #: whether every caller may do anything, without TLS; logged as a warning
+
+
+class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A token that a deployment creates before its cluster runs."""
+
+    name: str  #: with the role join: the names of executors, where `*` is any text
+    role: str
+    file: str
+    projects: tuple[str, ...] = ()
+
+
+class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
+    ca_key_path: str = ""  #: private key of the CA, with which a master signs for itself and for executors
+    tokens: tuple[TokenConfig, ...] = ()
+    accept_old_callers: bool = False  #: for a new data directory in a cluster before `tiflow cluster require-auth`
+
+
+def check_master_security(
+    security: MasterSecurity, addresses: Mapping[str, str], peers: Sequence[str], where: Where
+) -> None:
+    signs = {"ca-key-path": security.ca_key_path} if security.ca_key_path else {}
+    own = _own_files(security) if security.cert_path or security.key_path or not signs else {}
+    _check_files(security, {"ca-path": security.ca_path, **signs, **own}, where)
+    if len(peers) > 1:  # a single master creates its own CA
+        remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
+        for named in (addresses, *({"raft.peers": peer} for peer in peers)):
+            _check_local(security, named, remedy, where)
+    for token in security.tokens:
+        try:
+            check_id("name", token.name.replace("*", "x") if token.role == JOIN else token.name)
+            check_role(token.role, token.projects, (*ROLES, METRICS, JOIN))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{where('security.tokens')}: {error}") from None
+
+
+def check_executor_security(security: SecurityConfig, addresses: Mapping[str, str], where: Where) -> None:
+    _check_files(security, {"ca-path": security.ca_path, **_own_files(security)}, where)
+    _check_local(security, addresses, "set ca-path, cert-path and key-path", where)
+
+
+def _own_files(security: SecurityConfig) -> dict[str, str]:
+    return {"cert-path": security.cert_path, "key-path": security.key_path}
+
+
+def _check_files(security: SecurityConfig, paths: Mapping[str, str], where: Where) -> None:
+    given = [key for key, path in paths.items() if path]
+    missing = [key for key, path in paths.items() if not path]
+    if given and missing:
+        raise InvalidArgument(
+            f"{where(f'security.{given[0]}')} is set, but not {' and '.join(missing)}: TLS needs all of them; "
+            "`tiflow cert --help` shows how to make them"
+        )
+    if given and security.insecure:
+        raise InvalidArgument(
+            f"{where('security.insecure')} = true: conflicts with {where('security.ca-path')} = {security.ca_path}; "
+            "remove one of them"
+        )
+    if security.cert_allowed_cn and not given:
+        raise InvalidArgument(
+            f"{where('security.cert-allowed-cn')} = {', '.join(security.cert_allowed_cn)}: needs ca-path, cert-path "
+            "and key-path; set them, or remove it"
+        )
+
+
+def _check_local(security: SecurityConfig, addresses: Mapping[str, str], remedy: str, where: Where) -> None:
+    for key, address in addresses.items():
+        if address and not (security.ca_path or security.insecure or is_loopback(parse_address(address, key)[0])):
+            raise InvalidArgument(
+                f"{where(key)} = {address}: is reachable from other machines, which needs TLS; {remedy}; or, for a "
+                "trial in a trusted network, add --insecure"
+            )

@@ -1,0 +1,1 @@
+"""Decides who calls a master, and whether the call is allowed."""

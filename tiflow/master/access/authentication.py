@@ -1,0 +1,147 @@
+"""Finds the principal of a call, and ends its streams when its proof expires or is revoked."""
+
+import asyncio
+import hmac
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+from tiflow.errors import Throttled, Unauthenticated
+from tiflow.master.access.identity import Identity
+from tiflow.sched.machine import Machine
+from tiflow.sched.model import Access, AccessToken
+from tiflow.security import tokens
+from tiflow.security.principal import MASTER, UNVERIFIED, USER, Principal
+
+QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
+STREAMS_MAX = 4_096  #: of one principal
+NO_PROOF = (
+    "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
+    "is in the file admin-token in the data directory of a master"
+)
+_UNVERIFIED = {
+    "certificate": "your certificate has no role; renew it with `tiflow cert issue` and --role or --kind",
+    "local": "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
+    "one user, or use certificates (docs/certificates.md)",
+}
+
+
+class Authenticator:
+    """Methods raise Unauthenticated."""
+
+    ask_leader: Callable[[str], Awaitable[Principal]]  #: for a token that this master does not know, or not yet
+
+    def __init__(self, identity: Identity, machine: Machine, wall_ms: Callable[[], int]) -> None:
+        self._identity = identity
+        self._machine = machine
+        self._wall_ms = wall_ms
+        self._indexed: tuple[Access | None, AccessToken | None] = None, None
+        self._tokens: dict[str, AccessToken] = {}
+        self._streams: dict[Principal, set[asyncio.Timeout]] = {}
+        self._questions = 0
+
+    @property
+    def is_required(self) -> bool:
+        """Whether callers without an identity are refused."""
+        identity = self._identity
+        return not identity.is_insecure and (identity.requires_auth or self._machine.state.access.is_required)
+
+    @property
+    def tokens(self) -> dict[str, AccessToken]:
+        """By id: those of this master's files, and the replicated ones."""
+        access, admin = self._machine.state.access, self._identity.admin
+        if self._indexed[0] is not access or self._indexed[1] is not admin:
+            self._indexed = access, admin
+            self._tokens = {one.id: one for one in (admin, *self._identity.configured, *access.tokens)}
+        return self._tokens
+
+    async def authenticate(self, token: str, connected: Principal | None, name: str) -> Principal:
+        """Return the caller. Also raises Unavailable if only a leader could know its token.
+
+        Args:
+            token: Its token; "": none.
+            connected: What its connection proves.
+            name: Its name if it needs no proof.
+        """
+        if token and not self._identity.is_insecure:
+            try:
+                return self.by_token(token) or await self._ask(token)
+            except Unauthenticated:
+                if self.is_required or self._identity.tls:
+                    raise
+        if connected is None and self._identity.tls:
+            raise Unauthenticated(NO_PROOF)
+        return self.check(connected or Principal(UNVERIFIED, name))
+
+    def by_token(self, text: str) -> Principal | None:
+        """Return the principal of a token; None if this master does not know its id."""
+        id, digest = tokens.parse(text)
+        token = self.tokens.get(id)
+        if id and token is None:
+            return None
+        if token is None or not hmac.compare_digest(token.digest, digest):
+            raise wrong_token()
+        return self.check(
+            Principal(USER, token.name, token.role, token.projects, "token", id, 0, token.expires_at_ms)
+        )
+
+    def check(self, principal: Principal) -> Principal:
+        """Return the principal if its proof is still valid."""
+        if reason := self._refusal(principal):
+            raise Unauthenticated(reason)
+        return principal
+
+    @asynccontextmanager
+    async def while_valid(self, principal: Principal) -> AsyncIterator[None]:
+        """Run the block of a stream until `end_invalid` finds its proof invalid. Also raises Throttled."""
+        if len(self._streams.get(principal, ())) >= STREAMS_MAX and principal.kind not in (MASTER, UNVERIFIED):
+            raise Throttled(f"{principal} already has {STREAMS_MAX} open streams; close some")
+        streams, scope = self._streams.setdefault(principal, set()), asyncio.timeout(None)
+        try:
+            async with scope:
+                streams.add(scope)
+                yield
+        except TimeoutError:
+            self.check(principal)
+            raise
+        finally:
+            streams.discard(scope)
+            if not streams:
+                del self._streams[principal]
+
+    def end_invalid(self) -> None:
+        for principal, streams in self._streams.items():
+            for scope in streams if self._refusal(principal) else ():
+                if not scope.expired():
+                    scope.reschedule(0)
+
+    def _refusal(self, principal: Principal) -> str:
+        proof = principal.proof
+        if principal.kind == UNVERIFIED and self.is_required:
+            return _UNVERIFIED.get(proof, NO_PROOF)
+        if principal.kind == MASTER:  # a wrong clock must not cut off its peers
+            return ""
+        if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
+            return _has_ended(principal, "has expired")
+        if proof == "token":
+            is_revoked = (token := self.tokens.get(principal.proof_id)) is not None and token.revoked_at_ms > 0
+        else:
+            names = self._machine.state.access.revoked_names
+            is_revoked = proof == "certificate" and principal.issued_at_ms <= names.get(principal.name, float("-inf"))
+        return _has_ended(principal, "was revoked") if is_revoked else ""
+
+    async def _ask(self, token: str) -> Principal:
+        if self._questions >= QUESTIONS_MAX:
+            raise Throttled("too many callers have a token that this master does not know; try again")
+        self._questions += 1
+        try:
+            return await self.ask_leader(token)
+        finally:
+            self._questions -= 1
+
+
+def wrong_token() -> Unauthenticated:
+    return Unauthenticated("the token is wrong, too old, or for another cluster; ask an administrator for a new one")
+
+
+def _has_ended(principal: Principal, how: str) -> str:
+    return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; ask an administrator for a new one"

@@ -1,0 +1,85 @@
+"""The gate of a master's gRPC port: each call gets a `Caller` here."""
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from msgspec import msgpack
+
+from tiflow.errors import PermissionDenied, Unauthenticated
+from tiflow.master.access.audit import Audit
+from tiflow.master.access.authentication import Authenticator
+from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, USER, Connections, host_of, printable
+from tiflow.rpc.tls import Tls
+from tiflow.security import rights, tokens
+from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller, Principal
+
+REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
+
+_decode_origin = msgpack.Decoder(tuple[Principal, str]).decode
+
+
+class Gate:
+    """`masters` are the addresses of all masters."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        authenticator: Authenticator,
+        audit: Audit,
+        tls: Tls | None,
+        masters: Iterable[str],
+    ) -> None:
+        self.connections = connections
+        self.authenticator = authenticator
+        self.audit = audit
+        self._tls = tls
+        self._hosts = {address.rpartition(":")[0].strip("[]") for address in masters}
+
+    async def caller(self, method: str, context: Any) -> Caller:
+        """Return the caller, or the one for which a follower calls. Raises TiflowError."""
+        metadata, peer = dict(context.invocation_metadata() or ()), host_of(context.peer())
+        token, connected, forwarded = tokens.from_header(metadata.get(AUTHORIZATION, "")), None, ""
+        name = printable(metadata[USER]) if USER in metadata else ""
+        try:
+            connected = None if token else self.connections.identify(context, metadata)
+            principal = await self.authenticator.authenticate(token, connected, name or peer)
+            if FORWARDED in metadata and self._is_master(principal, context):
+                forwarded = printable(metadata[FORWARDED]) or MASTER
+                if ON_BEHALF in metadata:
+                    principal, peer = _origin(metadata[ON_BEHALF])
+                elif name:  # from a master of an older release
+                    principal = Principal(UNVERIFIED, name)
+                self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
+        except (Unauthenticated, PermissionDenied) as error:
+            self.audit.record(connected or STRANGER, peer, method, error.code)
+            raise
+        left_s = context.time_remaining()
+        return Caller(principal, peer, float("inf") if left_s is None else max(0.0, left_s - REASON_S), forwarded)
+
+    @asynccontextmanager
+    async def admit(self, method: str, request: object, context: Any) -> AsyncIterator[None]:
+        """Guard a call of Raft or a session; see `GuardedServer`."""
+        caller = await self.caller(method, context)
+        try:
+            rights.check(caller.principal, method)
+            async with self.authenticator.while_valid(caller.principal):
+                yield
+        except PermissionDenied as error:
+            self.audit.record(caller.principal, caller.peer, method, error.code)
+            raise
+
+    def _is_master(self, principal: Principal, context: Any) -> bool:
+        if principal.kind != UNVERIFIED:
+            return principal.kind == MASTER
+        return self._tls is None or any(self._tls.is_for(context, host) for host in self._hosts)
+
+
+def _origin(data: bytes) -> tuple[Principal, str]:
+    try:
+        principal, peer = _decode_origin(data)
+    except ValueError as error:
+        raise Unauthenticated(f"{ON_BEHALF}: cannot be decoded ({error})") from None
+    if principal.name != printable(principal.name):  # in an insecure cluster, any caller can send it
+        raise Unauthenticated(f"{ON_BEHALF}: has an invalid name")
+    return principal, peer

@@ -1,0 +1,34 @@
+"""Files that only their owner may read."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+#: an empty file in the data directory of each master, unless an older release has created the directory
+AUTH_REQUIRED = "auth-required"
+
+
+def config_dir() -> Path:
+    return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "tiflow")
+
+
+def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = True) -> None:
+    """Write a file atomically and durably. Without `replaces`, an existing one is kept. Raises OSError."""
+    for parent in reversed(path.parents):
+        if not parent.exists():
+            parent.mkdir(0o700, exist_ok=True)
+    draft = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
+    try:
+        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        with suppress(FileExistsError):
+            (os.replace if replaces else os.link)(draft, path)
+    finally:
+        draft.unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

@@ -1,0 +1,138 @@
+"""The table of rights: who may call which method. A method without a row is refused."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from tiflow.errors import PermissionDenied
+from tiflow.security.principal import (
+    ADMIN,
+    EXECUTOR,
+    JOIN,
+    MASTER,
+    METRICS,
+    OPERATOR,
+    SUBMITTER,
+    UNVERIFIED,
+    VIEWER,
+    Principal,
+)
+
+
+class Right(Struct, frozen=True):
+    """Who may call a method, besides masters. From `job` on, the attributes name fields of its request."""
+
+    role: str = ""  #: the lowest role of users and tasks; "": none
+    also: tuple[str, ...] = ()  #: EXECUTOR, METRICS or JOIN
+    is_audited: bool = False  #: whether the audit log has it although it only reads
+    submits: bool = False  #: whether it counts as a submission
+    job: str = ""  #: id of a job that must be in the caller's projects
+    uid: str = ""  #: uid of such a job
+    schedule: str = ""  #: name of such a schedule
+    spec: str = ""  #: description of a new job, which must be in these projects, too
+
+
+_MASTERS, _VIEW, _OPERATE, _ADMINISTER = Right(), Right(VIEWER), Right(OPERATOR), Right(ADMIN)
+_VIEW_JOB, _CHANGE_JOB = Right(VIEWER, job="id"), Right(SUBMITTER, job="id")
+_CHANGE_POOL, _CHANGE_SCHEDULE = Right(SUBMITTER, uid="uid"), Right(SUBMITTER, schedule="name")
+#: an executor may use these two only for an attempt that is placed on it now
+_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), job="holder.job_id", uid="holder.uid")
+_WORKERS = Right(also=(EXECUTOR,), uid="uid")
+
+RIGHTS: Final = {
+    # ---- jobs. Lists contain only the projects of the caller
+    "SubmitJob": Right(SUBMITTER, submits=True, spec="spec"),
+    "CheckJob": Right(SUBMITTER, submits=True, spec="spec"),
+    "CloneJob": Right(SUBMITTER, submits=True, job="id"),
+    "ContinueJob": Right(SUBMITTER, submits=True, job="from_id", spec="spec"),
+    "UpdateJob": Right(SUBMITTER, job="spec.id", spec="spec"),
+    "CancelJob": _CHANGE_JOB,
+    "DeleteJob": _CHANGE_JOB,
+    "PauseJob": _CHANGE_JOB,
+    "ResumeJob": _CHANGE_JOB,
+    "RetryJob": _CHANGE_JOB,
+    "RestartJob": _CHANGE_JOB,
+    "RerunLost": Right(SUBMITTER, job="id", uid="uid"),
+    "ListJobs": _VIEW,
+    "GetJob": _VIEW_JOB,
+    "WatchJob": Right(VIEWER, is_audited=True, job="id", uid="uid"),
+    "GetGrid": _VIEW_JOB,
+    "ListTasks": _VIEW_JOB,
+    "GetAttempts": _VIEW_JOB,
+    "GetErrors": _VIEW_JOB,
+    "GetTimeline": _VIEW_JOB,
+    "ExplainJob": _VIEW_JOB,
+    "JobEvents": _VIEW_JOB,
+    "GetJobStory": _VIEW_JOB,
+    # ---- pools, workers and checkpoints
+    "AddGroup": _CHANGE_POOL,
+    "CloseGroups": _CHANGE_POOL,
+    "CancelTasks": _CHANGE_POOL,
+    "RenewClient": _CHANGE_POOL,
+    "StartWorkers": _WORKERS,
+    "StopWorkers": _WORKERS,
+    "PutCheckpoint": _CHECKPOINTS,
+    "GetCheckpoint": _CHECKPOINTS,
+    "DeleteCheckpoint": _CHECKPOINTS,
+    "ListCheckpoints": _CHECKPOINTS,
+    # ---- schedules and projects
+    "CreateSchedule": Right(SUBMITTER, schedule="name", spec="spec"),
+    "TriggerSchedule": Right(SUBMITTER, submits=True, schedule="name"),
+    "PauseSchedule": _CHANGE_SCHEDULE,
+    "ResumeSchedule": _CHANGE_SCHEDULE,
+    "DeleteSchedule": _CHANGE_SCHEDULE,
+    "GetSchedule": Right(VIEWER, schedule="name"),
+    "ListSchedules": _VIEW,
+    "ListProjects": _VIEW,
+    "SetProject": _OPERATE,
+    "DeleteProject": _OPERATE,
+    # ---- executors
+    "ListExecutors": _VIEW,
+    "ListExecutorTasks": _VIEW,
+    "ReadExecutor": Right(VIEWER, is_audited=True),
+    "GetResultStore": _VIEW,
+    "DrainExecutor": _OPERATE,
+    "UndrainExecutor": _OPERATE,
+    "Sessions/Session": Right(also=(EXECUTOR,)),
+    # ---- the cluster
+    "RaftStatus": _VIEW,
+    "ClusterStatus": _VIEW,
+    "GetOverview": _VIEW,
+    "RaftTransfer": _OPERATE,
+    "HoldCluster": _OPERATE,
+    "RaftSnapshot": _ADMINISTER,
+    "FinalizeUpgrade": _ADMINISTER,
+    "MoveMetadata": _ADMINISTER,
+    "BackupCluster": Right(ADMIN, is_audited=True),
+    # ---- access
+    "GetCaller": Right(VIEWER, (EXECUTOR, METRICS, JOIN)),
+    "CreateToken": _ADMINISTER,
+    "ListTokens": _ADMINISTER,
+    "RevokeToken": _ADMINISTER,
+    "RevokeCertificates": _ADMINISTER,
+    "RequireAuth": _ADMINISTER,
+    # ---- between masters
+    "Authenticate": _MASTERS,
+    "ShareToken": _MASTERS,
+    "ReadArchive": _MASTERS,
+    "WriteValue": _MASTERS,
+    "ReadValue": _MASTERS,
+    "Raft/Introduce": _MASTERS,
+    "Raft/Stream": _MASTERS,
+    "Raft/Identify": _MASTERS,
+}
+
+
+def check(principal: Principal, method: str) -> Right:
+    """Return the row of a method. Raises PermissionDenied unless the kind or the role of the caller allows it."""
+    right = RIGHTS.get(method)
+    if right is None:
+        raise PermissionDenied(f"{method[:80]}: not allowed for any caller")
+    if principal.kind in (MASTER, UNVERIFIED) or (right.role and principal.has_role(right.role)):
+        return right
+    if principal.kind in right.also or principal.role in right.also:
+        return right
+    who = f"{principal} with the role {principal.role}" if principal.role else str(principal)
+    if right.role:
+        raise PermissionDenied(f"{method}: not allowed for {who}; use a token with the role {right.role}")
+    raise PermissionDenied(f"{method}: not allowed for {who}; it is only for: {', '.join(right.also) or MASTER}")

@@ -1,0 +1,96 @@
+"""The text of tokens, `tf_ID_SECRET`, and where clients find theirs. Masters store only a digest of the secret."""
+
+import hashlib
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from tiflow.errors import InvalidArgument
+from tiflow.security.files import config_dir
+
+ID = r"[A-Za-z0-9]{12}"
+CHARS_MAX = 512
+#: `tj_` is a join token, which may end with the digest of the CA. 43 letters and digits have 256 bits
+_STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_[0-9a-f]{{64}})?")
+_ANY = re.compile(rf"t[a-z]_[\w.-]{{1,{CHARS_MAX}}}", re.ASCII)
+
+
+class TokenInfo(Struct, frozen=True):
+    """A token, without its secret."""
+
+    id: str  #: the second part of the token; not secret
+    name: str  #: of its user; shown in the history of jobs and in the audit log
+    role: str  #: viewer, submitter, operator, admin, metrics or join
+    projects: tuple[str, ...]  #: to which the role is limited; (): all
+    state: str  #: valid, expired, revoked or used
+    by: str  #: name of its creator
+    created_at_ms: int | None = None  #: None for a token in the settings of the masters
+    expires_at_ms: int | None = None  #: None: never
+
+
+def new_token(prefix: str = "tf") -> str:
+    return f"{prefix}_{os.urandom(6).hex()}_{os.urandom(32).hex()}"
+
+
+def parse(token: str) -> tuple[str, bytes]:
+    """Return the id and the digest of the secret; ("", b"") for any other text."""
+    found = _STORED.fullmatch(token)
+    return (found[1], hashlib.sha256(found[2].encode()).digest()) if found else ("", b"")
+
+
+def from_header(authorization: str) -> str:
+    scheme, _, token = authorization.partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else authorization
+
+
+def checked(token: str, key: str) -> str:
+    """Return a token without white space. Raises InvalidArgument, which does not show it."""
+    if not _ANY.fullmatch(token := token.strip()):
+        raise InvalidArgument(f"{key}: is not a token of the form tf_ID_SECRET; `tiflow token create` prints one")
+    return token
+
+
+def read_token(path: str, key: str) -> str:
+    """Return the token in a file. Raises InvalidArgument."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return checked(file.read(2 * CHARS_MAX).decode(errors="replace"), f"{key} = {path}")
+    except OSError as error:
+        raise InvalidArgument(
+            f"{key} = {path}: cannot be read ({error.strerror}); name the file of a token"
+        ) from None
+
+
+def saved_token_path(address: str) -> Path:
+    return config_dir() / "tokens" / re.sub(r"^localhost:", "127.0.0.1:", address)
+
+
+def saved_ca_path(address: str) -> str:
+    return f"{saved_token_path(address)}.ca.pem"
+
+
+class ClientToken:
+    """The token of a client: the given one, TIFLOW_TOKEN, TIFLOW_TOKEN_FILE, or one saved for a master's address.
+
+    Files are read for each call, because the token of a task changes, and a master may start after its client."""
+
+    def __init__(self, addresses: Sequence[str], given: str = "") -> None:
+        key, token = ("token", given) if given else ("TIFLOW_TOKEN", os.environ.get("TIFLOW_TOKEN", ""))
+        self._token = token and checked(token, key)
+        self._has_file = bool(os.environ.get("TIFLOW_TOKEN_FILE"))
+        self._saved = {address: str(saved_token_path(address)) for address in addresses}
+
+    def get(self, address: str) -> str:
+        """Return the token for a master; "" if there is none. Raises InvalidArgument."""
+        if self._token:
+            return self._token
+        if self._has_file:
+            return read_token(os.environ.get("TIFLOW_TOKEN_FILE", ""), "TIFLOW_TOKEN_FILE")
+        for path in (self._saved.get(address, ""), *self._saved.values()):
+            with suppress(InvalidArgument):
+                return read_token(path, "")
+        return ""
