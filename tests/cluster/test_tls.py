@@ -13,14 +13,16 @@ from cryptography import x509
 
 import tiflow
 from tests.cluster.harness import Cluster, eventually
+from tests.principals import named
 from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.raft import raft_pb2 as raft
 from tiflow.raft import raft_pb2_grpc
 from tiflow.raft.handshake import PROTOCOL
 from tiflow.rpc import api, certificates
-from tiflow.rpc.callers import FORWARDED, USER
+from tiflow.rpc.callers import FORWARDED, ON_BEHALF, USER
 from tiflow.rpc.tls import Tls, open_channel
 from tiflow.sched.commands import FORMAT
+from tiflow.security.principal import Principal
 
 PRINT = ["/bin/echo", "{index}"]
 
@@ -64,7 +66,7 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
 
 def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Cluster, tmp_path: Path):
     certificates.create_authority(tmp_path, days=1)
-    other = certificates.issue(tmp_path, "ops", [], days=1)
+    other = certificates.issue(tmp_path, named("ops"), [], days=1)
 
     plain = tiflow.Client(secure.master_addrs, refused_s=0.5)
     foreign = tiflow.Client(secure.master_addrs, refused_s=0.5, **other._asdict())
@@ -78,13 +80,11 @@ def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Clus
 def test_a_master_with_a_certificate_for_another_host_is_refused(secure: Cluster):
     leader = secure.wait_leader()
     caller = next(name for name in secure.masters if name != leader)
-    of_a_client = hello(secure, caller, secure.tls, leader)
-    elsewhere = certificates.issue(secure.certificates, "elsewhere", ["10.9.8.7", "host.example"], days=1)
+    elsewhere = certificates.issue(secure.certificates, named("m9"), ["10.9.8.7", "host.example"], days=1)
     of_another = hello(secure, caller, Tls(*elsewhere), leader)
 
-    for error in (of_a_client, of_another):
-        assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
-        assert "has no certificate for the host of" in error.details()
+    assert of_another.code() is grpc.StatusCode.FAILED_PRECONDITION
+    assert "has no certificate for the host of" in of_another.details()
     assert secure.wait_leader() == leader
     eventually(lambda: "raft_peer_refused" in secure.log(leader))
 
@@ -94,8 +94,8 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     leader = secure.wait_leader()
     follower = next(name for name in secure.masters if name != leader)
     assert secure.client().cluster_status().format == FORMAT, "a new cluster has the newest format at once"
-    ada, guest = (certificates.issue(secure.certificates, name, [], days=1) for name in ("ada", "guest"))
-    forged = ((FORWARDED, follower), (USER, b"ada"))
+    ada, guest = (certificates.issue(secure.certificates, named(name), [], days=1) for name in ("ada", "guest"))
+    forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 
     with tiflow.Client([secure.addresses[follower]], **ada._asdict()) as client:
         client.run_command(["sleep", "60"], id="whose")
@@ -111,7 +111,7 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
 def test_only_clients_with_an_allowed_common_name_are_served(new_cluster: Callable[..., Cluster]):
     allowed = {"security": {"cert-allowed-cn": ["m1", "e1", "ops"]}}
     cluster = new_cluster(masters=1, executors=1, tls=True, master_config=allowed)
-    guest = certificates.issue(cluster.certificates, "guest", [], days=1)
+    guest = certificates.issue(cluster.certificates, named("guest"), [], days=1)
 
     assert cluster.client().run_command(PRINT).wait().state == "Finished"
     with tiflow.Client(cluster.master_addrs, **guest._asdict()) as client, pytest.raises(PermissionDenied) as caught:
@@ -131,7 +131,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
 
     before = shown()
     for name in (*cluster.masters, *cluster.executors):
-        certificates.issue(cluster.certificates, name, ["127.0.0.1"], days=1)
+        certificates.issue(cluster.certificates, named(name), ["127.0.0.1"], days=1)
 
     assert eventually(lambda: shown() != before)
     cluster.kill(cluster.wait_leader(), signal.SIGTERM)
@@ -146,21 +146,20 @@ def test_http_uses_tls(secure: Cluster):
         assert answer.read() == b"ok\n"
 
 
-def test_peers_and_clients_report_a_master_whose_certificate_names_another_host(secure: Cluster):
+def test_peers_and_clients_report_a_master_that_has_the_certificate_of_an_executor(secure: Cluster):
     """This must be the last test here, because the cluster is not repaired."""
     cluster = secure
     cluster.kill("m3")
-    certificates.issue(cluster.certificates, "m3", ["elsewhere.example"], days=1)
+    certificates.issue(cluster.certificates, Principal("executor", "m3"), ["127.0.0.1"], days=1)
     # a master checks its own certificate when it starts, and would exit
-    cluster.patch("m3", "from tiflow.rpc.tls import Tls; Tls.check = lambda self, host=None: None")
+    cluster.patch("m3", "from tiflow.rpc.tls import Tls; Tls.check_process = lambda self, *_: self.own()[1]")
     cluster.restart("m3")
     m3 = cluster.addresses["m3"]
-    reason = f"the certificate of {m3} is valid for elsewhere.example, not for 127.0.0.1"
-    caller = f"the caller named {m3} has no certificate for the host of {m3}"
+    reason = f"the certificate of {m3} is not that of a master"
 
     for peer in ("m1", "m2"):  # of two masters, the one with the lower address opens the connection
-        expected = reason if cluster.addresses[peer] < m3 else caller
-        eventually(lambda: "raft_peer_refused" in cluster.log(peer) and expected in cluster.log(peer), within_s=30)  # noqa: B023
+        dialer, text = (peer, reason) if cluster.addresses[peer] < m3 else ("m3", "not allowed for executor m3")
+        eventually(lambda: "raft_peer_refused" in cluster.log(dialer) and text in cluster.log(dialer), within_s=30)  # noqa: B023
     of_all = cluster.cli("raft", "status", "--master-addrs", cluster.addresses["m1"], check=True)
     of_one = cluster.cli("raft", "status", "--master-addrs", cluster.addresses["m3"])
 

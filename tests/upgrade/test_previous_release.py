@@ -16,13 +16,17 @@ from threading import Event
 import pytest
 
 import tiflow
+from tests.cluster import harness
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.test_storage import ARCHIVE_AT_ONCE, LARGE, add_job
 from tests.golden.test_sched_log import Recorder
+from tests.principals import named
 from tests.upgrade.releases import lead, patch, previous
 from tiflow.meta import schema
 from tiflow.meta.tables import open_engine
+from tiflow.rpc import certificates
 from tiflow.sched.commands import FORMAT
+from tiflow.security.principal import UNVERIFIED, Principal
 
 OFTEN = "import tiflow.master.leader as leader; leader.MARK_EVERY_S = 0.5"
 HOUR_MS = 3_600_000
@@ -148,10 +152,48 @@ def test_history_and_checkpoints_of_the_previous_release_are_kept(new_cluster: C
     assert (client.get("archived").state, len(list(client.events("archived")))) == ("Canceled", 73)
     assert [client.checkpoints("active").get(key) for key in ("small", "large", "no")] == [b"active", LARGE, None]
     client.cancel("active")
-    eventually(lambda: client.cluster_status().archived == 1)
+    eventually(lambda: client.cluster_status().archived == 2)
     assert client.retry("archived").state == "Created"
     assert client.cluster_status().jobs == {"Canceled": 1, "Created": 1}
     assert [client.checkpoints("archived").get(key) for key in ("small", "large")] == [b"archived", LARGE]
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_old_callers_are_accepted_until_auth_is_required(
+    new_cluster: Callable[..., Cluster], old: Path, monkeypatch: pytest.MonkeyPatch, tls: bool
+):
+    if (old / "tiflow" / "security").exists():
+        pytest.skip("the previous release has roles")
+    with monkeypatch.context() as context:
+        context.setattr(harness, "Principal", lambda kind, name, *_: Principal(UNVERIFIED, name))
+        cluster = new_cluster(masters=1, executors=1, tls=tls, patches=dict.fromkeys(("m1", "e1"), patch(old)))
+    old_client = cluster.client()
+    old_client._masters._token = None
+
+    def upgrade(name: str, *, renews: bool) -> None:
+        if tls and renews:
+            certificates.issue(cluster.certificates, named(name), ["127.0.0.1"], days=1)
+        restart(cluster, name, "")
+        job = old_client.run_command(["echo", "hello"])
+        assert job.wait().state == "Finished"
+        assert [chunk.data for chunk in job.logs()] == [b"hello\n"]
+
+    upgrade("m1", renews=False)
+    old_client.finalize_upgrade()
+    with pytest.raises(tiflow.FailedPrecondition, match=r"m1 \(old certificate\), " * tls + "executor e1"):
+        old_client.require_auth()
+    for name in ("m1", "e1") if tls else ("e1",):
+        upgrade(name, renews=True)
+
+    old_client.require_auth()
+
+    with pytest.raises(tiflow.Unauthenticated):
+        old_client.list()
+    eventually((cluster.data_dir("m1") / "auth-required").exists)
+    with tiflow.Client(
+        cluster.master_addrs, token=cluster.admin_token(), ca_path=cluster.tls.ca_path if tls else ""
+    ) as client:
+        assert client.run_command(["true"]).wait().state == "Finished"
 
 
 def test_the_previous_release_accepts_the_schema_of_the_database(old: Path, tmp_path: Path):

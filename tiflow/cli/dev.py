@@ -14,7 +14,7 @@ import threading
 import time
 import webbrowser
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -25,6 +25,7 @@ import click
 from tiflow.cli.common import DEFAULT_MASTER_ADDRS, echo, print_json, print_table
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.security.tokens import saved_token_path
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -98,11 +99,15 @@ def dev(
         _lock(directory, stack)
         stop = _StopSignals()
         cluster = Cluster(directory, _plan(directory, masters, executors, port_base), slots, job_types, master_config)
+        reserved = _reserve_ports(cluster.children, stack)
         stack.callback(cluster.stop)
         stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
         cluster.start()
         if not cluster.wait_ready(stop):
             return 0
+        for one in reserved:
+            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        stack.callback(cluster.remove_tokens)
         _write_json(directory / DESCRIPTION, cluster.describe())
         if as_json:
             print_json(cluster.describe())
@@ -179,7 +184,9 @@ class Cluster:
                         raise FailedPrecondition(f"{self._describe_end(child)}; see {self._log_path(child)}")
                 try:
                     alive = sum(one.state == "alive" for one in client.executors())
-                    if alive >= executors and self._are_ours(client.raft_status()):
+                    if alive >= executors and self._are_ours(masters := client.raft_status()):
+                        if any(one.auth == "optional" for one in masters):  # created by an older release
+                            client.require_auth()
                         return True
                     reason = f"{alive} of {executors} executors have joined"
                 except TiflowError as error:
@@ -220,6 +227,11 @@ class Cluster:
                 child.process.wait()
         for log in self._logs:
             log.close()
+
+    def remove_tokens(self) -> None:
+        """Remove the tokens that the masters have saved for clients; one that was killed cannot do that."""
+        for address in self.master_addrs.split(","):
+            saved_token_path(address).unlink(missing_ok=True)
 
     def describe(self) -> dict[str, Any]:
         """Return the content of dev.json."""
@@ -342,6 +354,18 @@ def _ports(masters: int, executors: int, base: int | None) -> list[int]:
             except OSError:
                 ports.append(hold(0))
         return ports
+
+
+def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.socket]:
+    """Bind the ports along with the children. Once these sockets give up SO_REUSEADDR, no other user can take the
+    port of a child that was killed, and be trusted in its place."""
+    reserved = []
+    for address in filter(None, (address for child in children for address in (child.addr, child.http))):
+        reserved.append(one := stack.enter_context(socket.socket()))
+        one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with suppress(OSError):  # the child reports it
+            one.bind((HOST, int(address.rpartition(":")[2])))
+    return reserved
 
 
 def _die_with_parent(parent: int) -> Any:

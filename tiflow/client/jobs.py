@@ -81,7 +81,11 @@ class JobMethods(ClusterMethods):
             state: Only list jobs in this state, for example "Running". Default: all states.
             before_uid: The `next` of the previous page, to get the page after it.
         """
-        return JobList.of(self._masters.call(api.ListJobs(limit=limit, state=state, before_uid=before_uid)))
+        page = self._masters.call(api.ListJobs(limit=limit, state=state, before_uid=before_uid))
+        while page.next and page.next not in [job.uid for job in page.jobs[-1:]]:  # the search has only paused
+            more = self._masters.call(api.ListJobs((limit or 100) - len(page.jobs), state, page.next))
+            page = replace(more, jobs=page.jobs + more.jobs)
+        return JobList.of(page)
 
     def events(self, id: str) -> Iterator[JobEvent]:
         """Yield the events in the history of a job, the oldest first. Raises NotFound."""

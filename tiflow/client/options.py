@@ -29,7 +29,7 @@ class CommonOptions(TypedDict, total=False):
     """Options of all jobs and pools. Each one is optional."""
 
     id: str  #: job id; by default a generated one
-    project: str  #: project whose quotas and share of the slots the job uses; "default" by default
+    project: str  #: project whose quotas and share of the slots the job uses; by default that of the token
     priority: int  #: 0 to 100; jobs with a higher priority run first; 50 by default
     labels: Mapping[str, str]  #: free text for finding the job
     #: conditions for the labels of executors, such as ``["zone=eu", "node~e[0-9]+", "gpu"]``

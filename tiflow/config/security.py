@@ -32,6 +32,8 @@ class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     ca_key_path: str = ""  #: private key of the CA, with which a master signs for itself and for executors
     tokens: tuple[TokenConfig, ...] = ()
+    #: part of the room for jobs, specs and schedules that callers who are limited to projects can fill in each
+    project_share: float = 0.5
     accept_old_callers: bool = False  #: for a new data directory in a cluster before `tiflow cluster require-auth`
 
 
@@ -45,6 +47,10 @@ def check_master_security(
         remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
         for named in (addresses, *({"raft.peers": peer} for peer in peers)):
             _check_local(security, named, remedy, where)
+    if not 0 < security.project_share <= 1:
+        raise InvalidArgument(
+            f"{where('security.project-share')} = {security.project_share:g}: must be above 0 and at most 1"
+        )
     for token in security.tokens:
         try:
             check_id("name", token.name.replace("*", "x") if token.role == JOIN else token.name)

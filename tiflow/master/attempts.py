@@ -10,6 +10,7 @@ from msgspec import msgpack
 
 from tiflow.errors import NotFound
 from tiflow.master import attempt_views as views
+from tiflow.master.access.shown import shown_tasks
 from tiflow.master.error_groups import job_errors
 from tiflow.master.job_list import LIST_MAX
 from tiflow.master.offload import offload
@@ -43,7 +44,7 @@ class AttemptService:
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self._find(request.id)
         self._service.record_wait(request.waiter, job.uid)
-        page = await list_tasks(state, job, request, self._service.state.executors)
+        page = shown_tasks(await list_tasks(state, job, request, self._service.state.executors), caller.principal)
         if not (ended := [task for task in page if views.has_run(task)]):
             return page
         names = {task.executor for task in ended}
@@ -58,7 +59,7 @@ class AttemptService:
             self._copy(state, job, job.result_rows),
             api.ListTasks(job.id, request.group, request.index, 1),
         )
-        page = await list_tasks(state, job, one_task, copy.executors)
+        page = shown_tasks(await list_tasks(state, job, one_task, copy.executors), caller.principal)
         known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
         names = {one.executor for one in known if one.ended_at_ms}
         if _lacks_steps(copy, job) and not any(one.attempt == 1 for one in known):
@@ -90,6 +91,7 @@ class AttemptService:
         if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
             raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
         placements = list(state.placements_on(state.names[name])) if name in state.names else []
+        placements = [one for one in placements if caller.principal.sees(state.jobs[one.job_id].spec.project)]
 
         def tasks() -> Iterator[PlacedTask]:
             for one in sorted(placements, key=lambda one: one.id):

@@ -141,7 +141,8 @@ class ClusterService:
     async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""
         state = await self._jobs.read()
-        return [schedule_info(state, one) async for _, one in in_slices(sorted(state.schedules.items()))]
+        own = (one for _, one in sorted(state.schedules.items()) if caller.principal.sees(one.spec.project))
+        return [schedule_info(state, one) async for one in in_slices(own)]
 
     async def pause_schedule(self, request: api.PauseSchedule, caller: Caller) -> ScheduleInfo:
         return await self._set_paused(request.name, paused=True)
@@ -183,7 +184,7 @@ class ClusterService:
         return project_info(self._jobs.state, request.name)
 
     async def list_projects(self, request: api.ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
-        return list_projects(await self._jobs.read())
+        return [one for one in list_projects(await self._jobs.read()) if caller.principal.sees(one.name)]
 
     async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
         await self._proposer.propose(DeleteProject(request.name))

@@ -23,6 +23,7 @@ from tiflow.master.access.audit import Audit
 from tiflow.master.access.authentication import Authenticator
 from tiflow.master.access.gate import Gate
 from tiflow.master.access.identity import Identity
+from tiflow.master.access.limits import Limits
 from tiflow.master.access.service import AccessService
 from tiflow.master.archive import Archive
 from tiflow.master.attempts import AttemptService
@@ -334,6 +335,7 @@ class _Master:
             self.service,
             self.channels,
             gate.audit,
+            Limits(self.config.security.project_share),
             self.access,
             self.service,
             self.read_relay,

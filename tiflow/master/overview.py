@@ -14,7 +14,7 @@ from tiflow.master.slices import in_slices
 from tiflow.master.views import job_info, trouble_of
 from tiflow.rpc import api
 from tiflow.sched.state import State
-from tiflow.security.principal import Caller
+from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
@@ -45,8 +45,13 @@ class OverviewService:
     async def get_overview(self, request: api.GetOverview, caller: Caller) -> Overview:
         state, leader, now_ms = await self._jobs.read(), self._jobs.reading_leader, self._wall_ms()
         sessions = leader.sessions if leader else {}
-        failed, warning = await self._failed_jobs(state, now_ms)
-        problems = (*failed, *await self._active_jobs(state, now_ms), *await _executors(state, leader, now_ms))
+        principal = caller.principal
+        failed, warning = await self._failed_jobs(state, now_ms, principal)
+        problems = (
+            *failed,
+            *await self._active_jobs(state, now_ms, principal),
+            *await _executors(state, leader, now_ms),
+        )
         by_state = {name: [one for one in problems if one.state == name] for name in STATES}
         executors, slots = count_executors(state, sessions)
         return Overview(
@@ -54,28 +59,32 @@ class OverviewService:
             problems=tuple(one for found in by_state.values() for one in found[:EACH_MAX]),
             more=tuple(name for name, found in by_state.items() if len(found) > EACH_MAX),
             throughput=self._activity.throughput(now_ms),
-            jobs=state.job_counts(),
+            jobs=state.job_counts(principal.projects),
             executors=executors,
             slots=slots,
-            tasks_waiting=sum(one.waiting for one in state.usage.values()),
+            tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
             metadata=MetadataInfo(**self._metadata()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
         )
 
-    async def _failed_jobs(self, state: State, now_ms: int) -> tuple[list[Problem], str]:
+    async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         request, warning = api.ListJobs(JOBS_MAX, "Failed"), ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
-                page = await list_jobs(state, self._jobs.archive, request)
+                page = await list_jobs(state, self._jobs.archive, request, principal.projects)
         except TimeoutError:
-            page, warning = await list_jobs(state, None, request), "archived jobs are missing: the archive is slow"
-        jobs = sorted([*self._failed.by_id.values(), *page.jobs], key=_end_ms)
+            page = await list_jobs(state, None, request, principal.projects)
+            warning = "archived jobs are missing: the archive is slow"
+        recent = (job for job in self._failed.by_id.values() if principal.sees(job.project))
+        jobs = sorted([*recent, *page.jobs], key=_end_ms)
         newest = sorted({schedule_of(job.id) or job.uid: job for job in jobs}.values(), key=_end_ms, reverse=True)
         problems = [Problem("job", job.id, "failed", job.error or _failures(job), job.ended_at_ms) for job in newest]
         return [one for one in problems if now_ms - (one.at_ms or 0) < DAY_MS], warning or page.warning
 
-    async def _active_jobs(self, state: State, now_ms: int) -> list[Problem]:
-        oldest = sorted(uid for name in ("Created", "Running") for uid in state.summary.uids.get(name, [])[:JOBS_MAX])
+    async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
+        own = state.summaries(principal.projects)
+        lists = (one.uids.get(name, []) for one in own for name in ("Created", "Running"))
+        oldest = sorted(uid for uids in lists for uid in uids[: JOBS_MAX // len(own)])
         jobs = [job_info(state, job) async for uid in in_slices(oldest) if (job := state.job_of(uid))]
         reasons = await self._jobs.wait_reasons(jobs)
         failing = [

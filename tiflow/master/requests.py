@@ -60,9 +60,11 @@ class Api:
 
     subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
 
-    def __init__(self, name: str, reader: StateReader, channels: Channels, audit: Audit, *services: object) -> None:
+    def __init__(
+        self, name: str, reader: StateReader, channels: Channels, audit: Audit, limits: Limits, *services: object
+    ) -> None:
         self.own = Caller(Principal(MASTER, name))  #: this master as a caller
-        self.limits = Limits()
+        self.limits = limits
         self._reader = reader
         self._audit = audit
         self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -125,7 +127,9 @@ class Api:
         right = rights.RIGHTS[kind.__name__]
         try:
             if principal.projects:
-                request, uid = await check_projects(self._reader, principal, right, request)
+                request, uid = await check_projects(
+                    self._reader, principal, right, request, self.limits.project_share
+                )
                 caller = replace(caller, job_uid=uid)
             elif principal.kind == EXECUTOR and right.uid:
                 check_placed(self._reader.state, principal, request)

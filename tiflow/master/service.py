@@ -11,6 +11,7 @@ from msgspec.structs import astuple, replace
 
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.ids import is_new_id
+from tiflow.master.access.shown import shown_spec
 from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
@@ -172,7 +173,7 @@ class Service(StateReader):
             error=error,
             waiting=tuple(waiting),
             members=tuple(members),
-            spec=_without_items(job.spec) if request.with_spec else None,
+            spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
         )
 
     async def explain_job(self, request: api.ExplainJob, caller: Caller) -> Sequence[Explanation]:
@@ -188,7 +189,7 @@ class Service(StateReader):
         return reasons
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
-        page = await list_jobs(await self.read(), self.archive, request)
+        page = await list_jobs(await self.read(), self.archive, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
         jobs = (replace(job, waiting=(reasons[job.uid].text,)) if job.uid in reasons else job for job in page.jobs)
         return replace(page, jobs=tuple(jobs))
@@ -356,8 +357,3 @@ class Service(StateReader):
         state = self.state
         job = state.job_of(job.uid) or job
         return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept)
-
-
-def _without_items(spec: JobSpec) -> JobSpec:
-    """Return the spec without its items, which may have megabytes."""
-    return replace(spec, groups=tuple(replace(group, items=()) for group in spec.groups))

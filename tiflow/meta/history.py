@@ -57,9 +57,10 @@ class History:
         before_uid: int = 0,
         after_uid: int = 0,
         ended_only: bool = False,
+        info_parts: Sequence[bytes] = (),
     ) -> list[JobRow]:
         """Return the newest jobs first, between the two uids and without their specs. `before_uid` is the uid of the
-        last job on the previous page."""
+        last job on the previous page. With `info_parts`, `JobRow.info` must contain one of them."""
         columns = [sa.literal(b"").label("spec") if column is JOBS.c.spec else column for column in _COLUMNS]
         query = sa.select(*columns).order_by(JOBS.c.uid.desc()).limit(min(limit, LIMIT_MAX))
         if state:
@@ -70,7 +71,15 @@ class History:
             query = query.where(JOBS.c.uid > after_uid)
         if ended_only:
             query = query.where(HAS_ENDED)
+        if info_parts:
+            query = query.where(sa.or_(*(sa.func.instr(JOBS.c.info, part) > 0 for part in info_parts)))
         return self._read(lambda connection: _job_rows(connection, query))
+
+    def nth_uid(self, count: int, *, state: str, before_uid: int) -> int:
+        """Return the lowest uid among the first `count` jobs of `list_jobs`; 0 if there are fewer."""
+        query = sa.select(JOBS.c.uid).order_by(JOBS.c.uid.desc()).offset(count - 1).limit(1)
+        query = query.where(*[JOBS.c.state == state] * bool(state), *[JOBS.c.uid < before_uid] * bool(before_uid))
+        return int(self._read(lambda connection: connection.execute(query).scalar()) or 0)
 
     def archived(self, id: str, uid: int = 0, known: State | None = None) -> State | None:
         """Return a state that contains only this job, which has ended: the newest with this id, or the one with

@@ -200,6 +200,8 @@ def _check_indexes(state: State) -> None:
     for index in (
         "job_ids",
         "summary",
+        "summary_of",
+        "spec_bytes_of",
         "schedule_of",
         "with_client",
         "spec_bytes",

@@ -21,6 +21,7 @@ from tiflow.sched.model import (
     Failures,
     Group,
     Job,
+    JobState,
     Placement,
     Retry,
     Schedule,
@@ -30,6 +31,7 @@ from tiflow.sched.model import (
     job_state,
 )
 from tiflow.sched.story import add_steps, without_steps
+from tiflow.sched.summary import Summary
 from tiflow.sched.tables import GroupKey, Tables, Usage
 from tiflow.spec.model import GroupSpec, Millis
 
@@ -134,7 +136,7 @@ class State(Tables):
         if old is None:
             self._add_spec(job)
         else:
-            self.spec_bytes += job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes
+            self._count_spec(job, job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes)
         self.finished.pop(job.uid, None)
         if job.ended_at_ms:
             self.finished[job.uid] = None
@@ -149,12 +151,26 @@ class State(Tables):
 
     def _index_state(self, job: Job) -> None:
         groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
-        self.summary.set_job(job.uid, job_state(job, groups))
+        self._summarize(job, job_state(job, groups))
         if job.spec.client_ttl_ms:
             self.with_client[job.uid] = None
 
     def _add_spec(self, job: Job) -> None:
-        self.spec_bytes += job.spec_bytes + job.added_bytes
+        self._count_spec(job, job.spec_bytes + job.added_bytes)
+
+    def _count_spec(self, owner: Job | Schedule, more_bytes: int) -> None:
+        if more_bytes:
+            self.spec_bytes += more_bytes
+            if total := self.spec_bytes_of.pop(owner.spec.project, 0) + more_bytes:
+                self.spec_bytes_of[owner.spec.project] = total
+
+    def _summarize(self, job: Job, state: JobState | None) -> None:
+        if self.summary.states.get(job.uid) != state:
+            self.summary.set_job(job.uid, state)
+            own = self.summary_of.pop(job.spec.project, None) or Summary()
+            own.set_job(job.uid, state)
+            if own.states:
+                self.summary_of[job.spec.project] = own
 
     def _write_group(self, key: GroupKey, group: Group) -> None:
         old = self.groups.get(key)
@@ -196,7 +212,9 @@ class State(Tables):
 
     def _write_schedule(self, name: str, schedule: Schedule | None) -> None:
         old = self.schedules.get(name)
-        self.spec_bytes += (schedule.spec_bytes if schedule else 0) - (old.spec_bytes if old else 0)
+        for one, sign in ((old, -1), (schedule, 1)):
+            if one is not None:
+                self._count_spec(one, sign * one.spec_bytes)
         if old is not None and (time := _fire_time(old)) is not None:
             del self.fires[bisect_left(self.fires, time)]
         for uid in old.runs if old else ():
@@ -380,9 +398,9 @@ class State(Tables):
         self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
         self.with_client.pop(job.uid, None)
         known = self.jobs[job.id]
-        self.spec_bytes -= known.spec_bytes + known.added_bytes
+        self._count_spec(known, -known.spec_bytes - known.added_bytes)
         del self.jobs[job.id], self.job_ids[job.uid]
-        self.summary.set_job(job.uid, None)
+        self._summarize(job, None)
         self.finished.pop(job.uid, None)
         self.events.pop(job.uid, None)
         if (story := self.stories.pop(job.uid, None)) is not None:
@@ -443,7 +461,8 @@ class State(Tables):
             self._index_state(job)
             self._change_usage(job.spec.project, jobs=_is_active(job))
             self._add_spec(job)
-        self.spec_bytes += sum(schedule.spec_bytes for schedule in self.schedules.values())
+        for schedule in self.schedules.values():
+            self._count_spec(schedule, schedule.spec_bytes)
         self.story_chars = sum(story.chars for story in self.stories.values())
         for group in self.groups.values():
             self._update_usage(group, None)

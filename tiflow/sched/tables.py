@@ -17,6 +17,7 @@ from tiflow.sched.commands import UnarchiveJob
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.model import (
     CHUNK_TASKS,
+    JOB_TERMINAL,
     NO_ACCESS,
     Deleted,
     Drain,
@@ -189,8 +190,17 @@ class Tables:
         """Return the revision of the last change to the job or one of its groups."""
         return max(job.mod_revision, *(group.mod_revision for group in self.groups_of(job)), 0)
 
-    def job_counts(self) -> dict[str, int]:
-        """Return the number of jobs, with archived ones, in each state that has any, ordered by its name."""
+    def summaries(self, projects: tuple[str, ...]) -> list[Summary]:
+        """Return the indexes that have the jobs of these projects; (): all."""
+        return [self.summary_of[name] for name in projects if name in self.summary_of] if projects else [self.summary]
+
+    def job_counts(self, projects: tuple[str, ...] = ()) -> dict[str, int]:
+        """Return the number of jobs, with archived ones, in each state that has any, ordered by its name. Archived
+        jobs are not counted by project, so with `projects` the states of ended jobs are missing."""
+        if projects:
+            own = self.summaries(projects)
+            names = sorted({name for one in own for name in one.uids if name not in JOB_TERMINAL})
+            return {name: sum(len(one.uids.get(name, ())) for one in own) for name in names}
         uids, archived = self.summary.uids, self.archived_jobs.counts
         return {name: len(uids.get(name, ())) + archived.get(name, 0) for name in sorted({*uids, *archived})}
 
@@ -236,6 +246,8 @@ class Tables:
         # no index contains empty collections or zeros
         self.job_ids: dict[int, str] = {}  #: job id by uid, in any order
         self.summary = Summary()
+        self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
+        self.spec_bytes_of: dict[str, int] = {}  #: `spec_bytes` by project; none is 0
         self.spec_bytes = 0  #: size of the specs of all jobs, of groups that were added to them, and of schedules
         self.story_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot

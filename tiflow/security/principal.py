@@ -92,7 +92,7 @@ def from_uri(uri: str) -> tuple[str, Principal] | None:
         parts = urlsplit(uri)
         _, kind, name = parts.path.split("/")
         rights = parse_qs(parts.query, keep_blank_values=True)
-        (role,), projects = rights.pop("role", [""]), tuple(rights.pop("project", ()))
+        (role,), projects = rights.pop("role", [""]), tuple(dict.fromkeys(rights.pop("project", ())))
         if kind == USER:
             check_role(role, projects, (*ROLES, METRICS))
     except (ValueError, InvalidArgument):

@@ -26,6 +26,7 @@ class Right(Struct, frozen=True):
     also: tuple[str, ...] = ()  #: EXECUTOR, METRICS or JOIN
     is_audited: bool = False  #: whether the audit log has it although it only reads
     submits: bool = False  #: whether it counts as a submission
+    adds: bool = False  #: whether it adds to the share of a project in another way
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule
@@ -45,7 +46,7 @@ RIGHTS: Final = {
     "CheckJob": Right(SUBMITTER, submits=True, spec="spec"),
     "CloneJob": Right(SUBMITTER, submits=True, job="id"),
     "ContinueJob": Right(SUBMITTER, submits=True, job="from_id", spec="spec"),
-    "UpdateJob": Right(SUBMITTER, job="spec.id", spec="spec"),
+    "UpdateJob": Right(SUBMITTER, adds=True, job="spec.id", spec="spec"),
     "CancelJob": _CHANGE_JOB,
     "DeleteJob": _CHANGE_JOB,
     "PauseJob": _CHANGE_JOB,
@@ -65,7 +66,7 @@ RIGHTS: Final = {
     "JobEvents": _VIEW_JOB,
     "GetJobStory": _VIEW_JOB,
     # ---- pools, workers and checkpoints
-    "AddGroup": _CHANGE_POOL,
+    "AddGroup": Right(SUBMITTER, adds=True, uid="uid"),
     "CloseGroups": _CHANGE_POOL,
     "CancelTasks": _CHANGE_POOL,
     "RenewClient": _CHANGE_POOL,
@@ -76,7 +77,7 @@ RIGHTS: Final = {
     "DeleteCheckpoint": _CHECKPOINTS,
     "ListCheckpoints": _CHECKPOINTS,
     # ---- schedules and projects
-    "CreateSchedule": Right(SUBMITTER, schedule="name", spec="spec"),
+    "CreateSchedule": Right(SUBMITTER, adds=True, schedule="name", spec="spec"),
     "TriggerSchedule": Right(SUBMITTER, submits=True, schedule="name"),
     "PauseSchedule": _CHANGE_SCHEDULE,
     "ResumeSchedule": _CHANGE_SCHEDULE,

@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
-from tiflow.spec.model import Framework, JobSpec, Selector
+from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
@@ -36,6 +36,7 @@ class EngineJob(Parameters, frozen=True):
     type: str
     config: bytes
     id: str = ""
+    project: str = DEFAULT_PROJECT
     selectors: tuple[EngineSelector, ...] = ()
 
 
@@ -116,7 +117,9 @@ def spec_of(job: EngineJob) -> JobSpec:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
     except ValueError as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
-    spec = parse_job({"type": OUR_TYPES.get(job.type, job.type), "config": config}, "body", None, job.id)
+    spec = parse_job(
+        {"type": OUR_TYPES.get(job.type, job.type), "config": config, "project": job.project}, "body", None, job.id
+    )
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
     return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
 

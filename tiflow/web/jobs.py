@@ -120,7 +120,8 @@ async def list_jobs(call: Call) -> Jobs:
     only_states, size = wanted == JobFilter(state=wanted.state), call.query.size
     page = await find_jobs(call, wanted, call.position(api.Count, 0), size if only_states else PAGE_SIZE_MAX)
     last = page.jobs[size - 1].uid if len(page.jobs) > size else page.next
-    total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if only_states else None
+    is_counted = only_states and not call.by.principal.projects
+    total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None
     jobs = [job_view(job) for job in page.jobs[:size]]
     jobs = [replace(job, waiting=None) for job in jobs] if call.without_leader else jobs
     return Jobs(jobs, call.page_token(last) if last else "", total, page.counts, page.warning)

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from tests.principals import named
 from tiflow.eventloop import GRPC_EXPERIMENTS
 from tiflow.rpc import certificates
 
@@ -72,7 +73,7 @@ class Group:
             self.tls = str(directory / "tls")
             certificates.create_authority(Path(self.tls), days=1)
             for name in NAMES:
-                certificates.issue(Path(self.tls), name, ["127.0.0.1"], days=1)
+                certificates.issue(Path(self.tls), named(name), ["127.0.0.1"], days=1)
 
     def start(self, name: str) -> float:
         """Start a member. Returns the time of the start."""

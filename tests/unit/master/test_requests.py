@@ -6,6 +6,7 @@ import pytest
 from msgspec import msgpack
 
 from tiflow.errors import InvalidArgument
+from tiflow.master.access.service import AccessService
 from tiflow.master.attempts import AttemptService
 from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
@@ -24,6 +25,11 @@ WRITES = {
     "CloneJob",
     "CloseGroups",
     "CreateSchedule",
+    "CreateToken",
+    "RevokeToken",
+    "ShareToken",
+    "RevokeCertificates",
+    "RequireAuth",
     "DeleteCheckpoint",
     "DeleteJob",
     "DeleteProject",
@@ -63,6 +69,7 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
     handler = next(
         getattr(desk, method_name(kind))
         for desk in (
+            AccessService,
             Service,
             FrameworkService,
             ClusterService,

@@ -25,6 +25,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.poller import createPoller
 from pysyncobj.tcp_connection import CONNECTION_STATE, TcpConnection
 
+from tests.principals import named
 from tests.unit.raft.conftest import History, until
 from tests.unit.raft.groups import Clock, PlainGroup, patch_clock
 from tiflow.errors import ResourceExhausted
@@ -321,9 +322,9 @@ def test_plain_does_not_authenticate_peers(plain):
 
 async def test_a_peer_needs_a_certificate_for_its_host(ours, tmp_path):
     certificates.create_authority(tmp_path, days=1)
-    tls = Tls(*certificates.issue(tmp_path, "m2", ["127.0.0.1"], days=1))
-    executor = Tls(*certificates.issue(tmp_path, "e1", ["127.0.0.1"], days=1))
-    genuine = Tls(*certificates.issue(tmp_path, "m1", ["m1.example"], days=1))
+    tls = Tls(*certificates.issue(tmp_path, named("m2"), ["127.0.0.1"], days=1))
+    executor = Tls(*certificates.issue(tmp_path, named("e1"), ["127.0.0.1"], days=1))
+    genuine = Tls(*certificates.issue(tmp_path, named("m1"), ["m1.example"], days=1))
     member = await ours(tls)
 
     async with _stream(member.port, executor.channel_credentials()) as call:
@@ -337,13 +338,13 @@ async def test_a_peer_needs_a_certificate_for_its_host(ours, tmp_path):
         assert (await call.read()).hello.name == "m2"
 
 
-async def test_the_error_for_a_wrong_certificate_names_its_hosts(ours, tmp_path):
+async def test_an_executor_at_the_address_of_a_peer_is_not_taken_for_it(ours, tmp_path):
     certificates.create_authority(tmp_path, days=1)
-    elsewhere = Tls(*certificates.issue(tmp_path, "m2", ["elsewhere.example", "10.9.8.7"], days=1))
+    elsewhere = Tls(*certificates.issue(tmp_path, named("e2"), ["127.0.0.1"], days=1))
     member = await ours(elsewhere)
     members = (Member("m1", "127.0.0.1:1"), Member("m2", f"127.0.0.1:{member.port}"))
     config = RaftConfig(name="m1", members=members, data_dir=str(tmp_path / "m1"), fsync=False)
-    tls = Tls(*certificates.issue(tmp_path, "m1", ["127.0.0.1"], days=1))
+    tls = Tls(*certificates.issue(tmp_path, named("m1"), ["127.0.0.1"], days=1))
     dialler = RaftNode(config, History(), security=tls)
 
     await dialler.start()
@@ -353,10 +354,7 @@ async def test_the_error_for_a_wrong_certificate_names_its_hosts(ours, tmp_path)
     finally:
         await dialler.stop()
 
-    assert (
-        f"the certificate of 127.0.0.1:{member.port} is valid for elsewhere.example, 10.9.8.7, not for 127.0.0.1"
-        in (refused["m2"])
-    )
+    assert f"the certificate of 127.0.0.1:{member.port} is not that of a master" in (refused["m2"])
 
 
 async def test_a_newer_stream_ends_the_older(ours):

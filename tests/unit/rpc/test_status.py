@@ -42,7 +42,7 @@ async def sent(error: TiflowError) -> Failed:
 def test_these_errors_can_be_sent():
     assert {kind.__name__ for kind in LEAVES} == {
         "InvalidArgument", "NotFound", "AlreadyExists", "FailedPrecondition", "ResourceExhausted", "PermissionDenied",
-        "Unauthenticated", "Internal", "Unavailable", "NoSpace", "OutcomeUnknown",
+        "Unauthenticated", "Internal", "Unavailable", "NoSpace", "Throttled", "OutcomeUnknown",
     }  # fmt: skip
 
 

@@ -10,17 +10,21 @@ from pathlib import Path
 import grpc
 import pytest
 
+from tests.principals import named
 from tiflow import Client
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.rpc import certificates
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
+from tiflow.rpc import certificates, guest
 from tiflow.rpc.channel import TIMEOUT_S
-from tiflow.rpc.tls import Tls, _covers
+from tiflow.rpc.tls import Tls, _covers, open_channel
+from tiflow.security.principal import from_uri
 
 
 @pytest.fixture
 def tls(tmp_path: Path) -> Tls:
     certificates.create_authority(tmp_path, days=1)
-    return Tls(*certificates.issue(tmp_path, "m0", ["m0.example", "10.0.0.1", "::1", "*.cluster.local"], days=1))
+    return Tls(
+        *certificates.issue(tmp_path, named("m0"), ["m0.example", "10.0.0.1", "::1", "*.cluster.local"], days=1)
+    )
 
 
 def wrong(tls: Tls, host: str | None = None) -> str:
@@ -46,7 +50,7 @@ def test_a_certificate_for_other_hosts_is_refused(tls: Tls, host: str):
 
 
 def test_an_error_contains_the_invalid_file_and_the_problem(tls: Tls, tmp_path: Path):
-    other = Tls(*certificates.issue(tmp_path, "m1", [], days=1))
+    other = Tls(*certificates.issue(tmp_path, named("m1"), [], days=1))
     garbage = tmp_path / "garbage"
     garbage.write_bytes(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n\xff")
 
@@ -65,7 +69,7 @@ def test_an_error_contains_the_invalid_file_and_the_problem(tls: Tls, tmp_path: 
 
 def test_a_certificate_of_another_authority_is_refused(tls: Tls, tmp_path: Path):
     certificates.create_authority(tmp_path / "other", days=1)
-    foreign = certificates.issue(tmp_path / "other", "m0", [], days=1)
+    foreign = certificates.issue(tmp_path / "other", named("m0"), [], days=1)
 
     assert "was not signed by the CA" in wrong(Tls(tls.ca_path, foreign.cert_path, foreign.key_path))
 
@@ -73,7 +77,7 @@ def test_a_certificate_of_another_authority_is_refused(tls: Tls, tmp_path: Path)
 def test_an_expired_certificate_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     certificates.create_authority(tmp_path, days=1)
     monkeypatch.setattr(certificates, "CLOCK_SKEW", timedelta(days=3))
-    paths = certificates.issue(tmp_path, "m0", [], days=-1)
+    paths = certificates.issue(tmp_path, named("m0"), [], days=-1)
 
     assert "is valid from" in wrong(Tls(*paths))
 
@@ -96,10 +100,11 @@ def serve() -> Iterator[Callable[[Tls], str]]:
 def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
     tls: Tls, tmp_path: Path, serve: Callable[[Tls], str]
 ):
-    ours = certificates.issue(tmp_path, "ops", [], days=1)
+    ours = certificates.issue(tmp_path, named("ops"), [], days=1)
     certificates.create_authority(tmp_path / "other", days=1)
-    foreign = certificates.issue(tmp_path / "other", "m0", ["127.0.0.1"], days=1)
-    elsewhere, strange = serve(tls), serve(Tls(*foreign))
+    foreign = certificates.issue(tmp_path / "other", named("m0"), ["127.0.0.1"], days=1)
+    executor = certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1)
+    elsewhere, strange = serve(Tls(*executor)), serve(Tls(*foreign))
 
     began_s = time.monotonic()
     with Client(f"{elsewhere},{strange}", **ours._asdict()) as client, pytest.raises(Unavailable) as caught:
@@ -107,11 +112,7 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
 
     assert time.monotonic() - began_s < TIMEOUT_S / 2, "further attempts are useless"
     message = str(caught.value)
-    assert (
-        f"the certificate of {elsewhere} is valid for m0.example, 10.0.0.1, ::1, *.cluster.local, not for 127.0.0.1"
-        in message
-    )
-    assert "(`tiflow cert issue --host 127.0.0.1`)" in message
+    assert f"the certificate of {elsewhere} is not that of a master" in message, "although it has the right host"
     assert f"the certificate of {strange} was rejected with ca-path = {tls.ca_path}" in message
     assert "\n" not in message
 
@@ -125,14 +126,14 @@ def test_other_failures_are_not_explained_by_certificates(tls: Tls, serve: Calla
 
 def test_a_renewed_certificate_for_another_host_is_ignored(tls: Tls, tmp_path: Path):
     server = grpc.server(ThreadPoolExecutor(1))
-    ours = Tls(*certificates.issue(tmp_path, "e0", ["127.0.0.1"], days=1))
+    ours = Tls(*certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1))
     port = server.add_secure_port("127.0.0.1:0", ours.server_credentials("127.0.0.1"))
     server.start()
     try:
         assert tls._names_at(f"127.0.0.1:{port}") == ["127.0.0.1"]
-        certificates.issue(tmp_path, "e0", ["elsewhere.example"], days=1)
+        certificates.issue(tmp_path, named("e0"), ["elsewhere.example"], days=1)
         assert tls._names_at(f"127.0.0.1:{port}") == ["127.0.0.1"]
-        certificates.issue(tmp_path, "e0", ["127.0.0.1", "new.example"], days=1)
+        certificates.issue(tmp_path, named("e0"), ["127.0.0.1", "new.example"], days=1)
         assert tls._names_at(f"127.0.0.1:{port}") == ["127.0.0.1", "new.example"]
     finally:
         server.stop(0).wait()
@@ -140,7 +141,7 @@ def test_a_renewed_certificate_for_another_host_is_ignored(tls: Tls, tmp_path: P
 
 def test_a_certificate_authority_is_never_replaced_and_only_created_explicitly(tmp_path: Path):
     with pytest.raises(FailedPrecondition, match="tiflow cert ca"):
-        certificates.issue(tmp_path, "m0", [], days=1)
+        certificates.issue(tmp_path, named("m0"), [], days=1)
     certificates.create_authority(tmp_path, days=1)
     with pytest.raises(AlreadyExists, match=r"ca\.pem"):
         certificates.create_authority(tmp_path, days=1)
@@ -148,12 +149,61 @@ def test_a_certificate_authority_is_never_replaced_and_only_created_explicitly(t
 
 
 @pytest.mark.parametrize(
-    ("name", "hosts"), [("ca", []), ("../m0", []), ("", []), ("m0", ["h:1"]), ("m0", ["a b"]), ("m0", ["h"] * 65)]
+    ("name", "hosts"),
+    [
+        ("ca", []),
+        ("../m0", []),
+        ("", []),
+        ("m0", ["h:1"]),
+        ("m0", ["a b"]),
+        ("m0", ["h"] * 65),
+        ("ca-key", []),
+        ("e0", ["*.tiflow.invalid"]),
+        ("Master.Tiflow.invalid", ["::1"]),
+    ],
 )
 def test_invalid_names_and_hosts_are_refused(tmp_path: Path, name: str, hosts: list[str]):
     certificates.create_authority(tmp_path, days=1)
     with pytest.raises(InvalidArgument):
-        certificates.issue(tmp_path, name, hosts, days=1)
+        certificates.issue(tmp_path, named(name), hosts, days=1)
+
+
+def test_the_public_key_of_guests_signs_nothing(tls: Tls, tmp_path: Path, serve: Callable[[Tls], str]):
+    """Both defenses are tested: BoringSSL would accept the signature if the key usage did not forbid it."""
+    (tmp_path / "guest.pem").write_bytes(guest.CERTIFICATE)
+    (tmp_path / "guest-key.pem").write_bytes(guest.key())
+    genuine = certificates.issue(tmp_path, named("e0"), [], days=1)
+    address = serve(tls)
+
+    def code(credentials: Tls) -> str:
+        with open_channel(address, credentials, []) as channel, pytest.raises(grpc.RpcError) as caught:
+            channel.unary_unary("/any/method")(b"", timeout=30)
+        return caught.value.code().name
+
+    assert code(Tls(tls.ca_path)) == code(Tls(*genuine)) == "UNIMPLEMENTED"
+    for signer in ("guest", "e0"):
+        authority = certificates.Authority(tmp_path / f"{signer}.pem", tmp_path / f"{signer}-key.pem")
+        forged = authority.issue(tmp_path, "forged", named("m9"), [], days=1)
+        assert code(Tls(tls.ca_path, forged.cert_path, forged.key_path)) == "UNAVAILABLE"
+        with pytest.raises(Unauthenticated, match="has not signed"):
+            tls.identify(Path(forged.cert_path).read_bytes() + authority.path.read_bytes())
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "user/a",
+        "user/a?role=root",
+        "user/a?role=viewer&projects=b",
+        "user/a?role=viewer&project=",
+        "executor/a?role=admin",
+        "unverified/a",
+        "master/",
+        "master/a/b",
+    ],
+)
+def test_a_wrong_uri_grants_nothing(path: str):
+    assert from_uri(f"tiflow://default/{path}") is None
 
 
 def test_a_star_matches_exactly_one_label():

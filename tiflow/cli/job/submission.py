@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
 
 SHOWN_RESULTS = 10
+project_option = click.option(
+    "--project", default="", metavar="NAME", help="Project of the job. Default: that in FILE, or that of your token."
+)
 
 
 @click.command()
@@ -30,9 +33,10 @@ SHOWN_RESULTS = 10
 @click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
 )
+@project_option
 @click.option("--output", metavar="FILE", help="Write all results to FILE, as one JSON object per line; -: stdout.")
 @client_options
-def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as_json: bool) -> int:
+def run(file: str, job_id: str, project: str, output: str | None, master_addrs: str | None, as_json: bool) -> int:
     """Submit a job, wait for it, and print its results.
 
     Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded, otherwise 1.
@@ -44,7 +48,7 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
     """
     from tiflow.client.progress import follow
 
-    spec = _load(file, job_id)
+    spec = _load(file, job_id, project)
     with connect(master_addrs) as client, open_results(output) as results_file:
         with errors_name(file):
             handle = client.submit(spec)
@@ -77,6 +81,7 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
 @click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
 )
+@project_option
 @click.option(
     "--from",
     "from_job",
@@ -84,7 +89,9 @@ def run(file: str, job_id: str, output: str | None, master_addrs: str | None, as
     help="Start with the checkpoints of this ended long-running job; without FILE, also with its settings.",
 )
 @client_options
-def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: str | None, as_json: bool) -> None:
+def submit(
+    file: str | None, job_id: str, project: str, from_job: str | None, master_addrs: str | None, as_json: bool
+) -> None:
     """Submit a job and print its id.
 
     \b
@@ -100,12 +107,12 @@ def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: st
         raise click.BadParameter("is empty; name the job to continue", param_hint="--from")
     if file is None and from_job is None:
         raise click.UsageError("Missing argument 'FILE'.")
-    spec = None if file is None else _load(file, job_id)
+    spec = None if file is None else _load(file, job_id, project)
     with connect(master_addrs) as client, errors_name(file or f"job {from_job}"):
         if spec is None:
             old = client.spec(from_job or "")
             master_of(old)
-            spec = replace(old, id=job_id)
+            spec = replace(old, id=job_id, project=project or old.project)
         handle = client.submit(spec, from_job=from_job or "")
     if as_json:
         print_json({"id": handle.id, "uid": handle.uid})
@@ -116,8 +123,9 @@ def submit(file: str | None, job_id: str, from_job: str | None, master_addrs: st
 @click.command()
 @click.argument("job_id", metavar="ID")
 @click.argument("file", type=click.Path())
+@project_option
 @client_options
-def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> None:
+def update(job_id: str, file: str, project: str, master_addrs: str | None, as_json: bool) -> None:
     """Change a long-running job to what FILE says.
 
     The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
@@ -126,7 +134,7 @@ def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> N
     \b
     Example: tiflow job update replicate replicate.toml
     """
-    spec = _load(file, job_id)
+    spec = _load(file, job_id, project)
     with connect(master_addrs) as client, errors_name(file):
         change = client.update(job_id, spec)
     if as_json:
@@ -139,13 +147,15 @@ def update(job_id: str, file: str, master_addrs: str | None, as_json: bool) -> N
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
-def _load(file: str, job_id: str) -> "JobSpec":
+def _load(file: str, job_id: str, project: str) -> "JobSpec":
     """Load a job file. Warn about groups without tasks, because a misspelled pattern matches nothing."""
+    from msgspec.structs import replace
+
     from tiflow.spec.job_file import load_job
     from tiflow.spec.sources import with_items
 
     described = load_job(file, id=job_id)
-    spec = with_items(described)
+    spec = with_items(replace(described, project=project or described.project))
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"

@@ -5,36 +5,44 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
+from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
 from tiflow.framework.port import MASTER
 from tiflow.master.schedules import find_schedule
-from tiflow.master.state_reader import StateReader
+from tiflow.master.state_reader import ID_CHARS_MAX, StateReader
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
+from tiflow.sched.submissions import parse_token
 from tiflow.security.principal import EXECUTOR, Principal
 from tiflow.security.rights import Right
+from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
 
 
-async def check_projects(reader: StateReader, principal: Principal, right: Right, request: Any) -> tuple[Any, int]:
-    """Check the request of a caller that is limited to some projects. Raises PermissionDenied and NotFound.
+async def check_projects(
+    reader: StateReader, principal: Principal, right: Right, request: Any, share: float
+) -> tuple[Any, int]:
+    """Check the request of a caller that is limited to some projects. Raises TiflowError.
 
     Returns:
         The request with the caller's default project, and the uid of its job (0: it has none).
     """
-    uid = 0
+    uid, project = 0, ""
     if right.job or right.uid:
         job = await find_job(reader, field(request, right.job, ""), field(request, right.uid, 0))
         principal.check_sees(job.spec.project, f"job {field(request, right.job, '') or job.uid}")
-        uid = job.uid
+        uid, project = job.uid, job.spec.project
     if right.schedule:
         state, name = await reader.read(), field(request, right.schedule, "")
         if name in state.schedules or not right.spec:
-            principal.check_sees(find_schedule(state, name).spec.project, f"schedule {name}")
+            project = find_schedule(state, name).spec.project
+            principal.check_sees(project, f"schedule {name}")
     if right.spec:
         request = replace(request, **{right.spec: _in_own_project(principal, getattr(request, right.spec))})
+        project = getattr(request, right.spec).project
+    if right.submits or right.adds:
+        _check_new(reader.state, principal, request, project, share)
     if waiter := getattr(request, "waiter", None):  # it would get the priority of that job, and free its slot
         waiting = reader.state.job_of(waiter.job_uid)
         if waiting is None or not principal.sees(waiting.spec.project):
@@ -83,6 +91,36 @@ def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
 
 def field(request: Any, path: str, default: Any) -> Any:
     return attrgetter(path)(request) if path else default
+
+
+def _check_new(state: State, principal: Principal, request: Any, project: str, share: float) -> None:
+    """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
+    id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
+    if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
+        principal.check_sees(schedule.spec.project, f"id = {id[:ID_CHARS_MAX]} (reserved for runs of a schedule)")
+    limits = state.limits
+    used = [("bytes of specs", state.spec_bytes_of.get(project, 0), limits.specs_bytes_max)]
+    if type(request) is api.CreateSchedule and request.name not in state.schedules:
+        schedules = sum(one.spec.project == project for one in state.schedules.values())
+        used.append(("schedules", schedules, limits.schedules_max))
+    elif hasattr(request, "token_at_ms") and project in state.summary_of:
+        used.append(("jobs that are not archived", len(state.summary_of[project].states), limits.jobs_max))
+    for what, amount, most in used:
+        if amount >= most * share and not _is_repeated(state, request):
+            raise ResourceExhausted(
+                f"project {project}: has {amount} {what}, and its share is {most * share:.0f}; wait, delete some, or "
+                "raise [security] project-share of the masters"
+            )
+
+
+def _is_repeated(state: State, request: Any) -> bool:
+    """Whether the request has taken effect before, so that a refusal would be wrong."""
+    if type(request) is api.AddGroup:
+        return (job := state.job_of(request.uid)) is not None and request.number <= job.added
+    client, number = parse_token(getattr(request, "token", ""))
+    if (known := state.submissions.get(client)) is None or known.number != number:
+        return False
+    return bool(known.id == (request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", known.id)))
 
 
 def _in_own_project(principal: Principal, spec: JobSpec) -> JobSpec:

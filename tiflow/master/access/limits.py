@@ -63,7 +63,8 @@ class Allowance:
 class Limits:
     """The allowances of the active principals. Tokens with the same name share one."""
 
-    def __init__(self) -> None:
+    def __init__(self, project_share: float) -> None:
+        self.project_share = project_share  #: see `MasterSecurity`
         self._allowances: dict[tuple[str, str], Allowance] = {}
 
     def of(self, principal: Principal) -> Allowance:

@@ -1,0 +1,31 @@
+"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles and config."""
+
+from msgspec.structs import replace
+
+from tiflow.security.principal import SUBMITTER, Principal
+from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
+from tiflow.spec.views import TaskInfo
+
+
+def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
+    """Items are always left out, because they may have megabytes."""
+    sees_input = principal.has_role(SUBMITTER)
+    groups = (replace(one, items=(), work=one.work if sees_input else _outline(one.work)) for one in spec.groups)
+    return replace(spec, groups=tuple(groups))
+
+
+def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
+    return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
+
+
+def _outline(work: Work) -> Work:
+    """Copy the fields that are shown, so that a new one is hidden."""
+    match work:
+        case Command():
+            return Command(work.argv, cwd=work.cwd, result=work.result)
+        case Python():
+            return Python(work.function)
+        case Call():
+            return Call(())
+        case Framework():
+            return Framework(work.type, work.kind)
