@@ -342,6 +342,13 @@ class Cluster:
         self._add_executor(name, self._slots if slots is None else slots, data_dir, labels or {})
         self._processes[name].start()
 
+    def join_executor(self, name: str, token_file: Path) -> None:
+        """Start an executor that has only a join token."""
+        argv = ["executor", "--join", self.master_addrs, "--addr", f"127.0.0.1:{free_port()}"]
+        argv += ["--data-dir", str(self.data_dir(name)), "--token-file", str(token_file)]
+        self._processes[name] = Process(name, argv, self.directory / f"{name}.log", self._env, forks=self._forks)
+        self._processes[name].start()
+
     # ---- properties
 
     @property
@@ -606,7 +613,11 @@ class Cluster:
 def _toml(config: Config) -> str:
     """Format a TOML file. Its strings, numbers, booleans and lists are written as in JSON."""
     tables = {key: value for key, value in config.items() if isinstance(value, Mapping)}
-    lines = [f"{key} = {json.dumps(value)}" for key, value in config.items() if key not in tables]
+    lines = [f"{key} = {_value(value)}" for key, value in config.items() if key not in tables]
     for name, table in tables.items():
-        lines += ["", f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in table.items())]
+        lines += ["", f"[{name}]", *(f"{key} = {_value(value)}" for key, value in table.items())]
     return "\n".join(lines) + "\n"
+
+
+def _value(value: object) -> str:
+    return json.dumps(value, separators=(", ", " = "))  # also for inline tables

@@ -22,7 +22,7 @@ POLL_S = 0.2
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10241.")
 @click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
 @click.option("--http-addr", metavar="HOST:PORT", help="Address of /metrics, /healthz and /readyz. Default: none.")
-@click.option("--name", help="Unique name. Default: derived from the advertise address.")
+@click.option("--name", help="Unique name. Default: from its token, certificate or address.")
 @click.option("--data-dir", metavar="DIR", help="Directory for results and logs. Default: ./data/executor.")
 @click.option("--labels", metavar="K=V,...", multiple=True, help="Labels that jobs can select, for example zone=eu.")
 @click.option("--resources", metavar="R=N,...", multiple=True, help="Resources, for example cpu=4,memory=8GiB,gpu=2.")
@@ -33,20 +33,21 @@ POLL_S = 0.2
 @click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
-@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); enables mutual TLS.")
+@click.option("--token-file", metavar="FILE", help="File with a token from `tiflow executor token`; enables TLS.")
+@click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); not needed with a token.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
 @click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
 @click.pass_context
 def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:
-    """Run an executor until SIGTERM or Ctrl-C. With a command: list, drain or undrain executors.
+    """Run an executor until SIGTERM or Ctrl-C. With a command: add, list, drain or undrain executors.
 
     \b
     Example, on the machine of a master:
       tiflow executor --join 127.0.0.1:10240
     On another machine:
       tiflow executor --config conf/executor.toml --join ip0:10240 --addr 0.0.0.0:10241 \\
-          --advertise-addr ip1:10241 --insecure
+          --advertise-addr ip1:10241 --token-file e7.token
     """
     if ctx.invoked_subcommand is not None:
         return 0
@@ -59,6 +60,27 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
         from tiflow.exec.main import run
 
     return run(settings)
+
+
+@executor.command()
+@click.option("--name", required=True, help="Name of the executor.")
+@click.option("--ttl", default="15m", metavar="DURATION", help="Time after which it expires. Default: 15m.")
+@client_options
+def token(name: str, ttl: str, master_addrs: str | None, as_json: bool) -> None:
+    """Print a token with which one executor can join.
+
+    The executor creates a key, and gets a certificate that it renews by itself. After that it needs no token.
+
+    \b
+    Example:
+      tiflow executor token --name e7 > e7.token
+    Then, on its machine:
+      tiflow executor --join ip0:10240 --addr ip1:10241 --token-file e7.token
+    """
+    from tiflow.cli.token import print_token, ttl_seconds
+
+    with connect(master_addrs) as client:
+        print_token(client.tokens.create_for_executor(name, ttl_s=ttl_seconds(ttl)), as_json)
 
 
 @executor.command(name="list")

@@ -50,13 +50,21 @@ def create(
     \b
     Example: tiflow token create nightly --role submitter --project research --ttl 720h
     """
+    ttl_s = None if ttl is None else ttl_seconds(ttl)
+    with connect(master_addrs) as client:
+        print_token(client.tokens.create(name, role, projects=projects, ttl_s=ttl_s), as_json)
+
+
+def ttl_seconds(text: str) -> float:
     from tiflow.rpc.api import TTL_MS_MAX
-    from tiflow.security.tokens import parse
     from tiflow.values import parse_duration_ms
 
-    ttl_s = None if ttl is None else parse_duration_ms(ttl, "--ttl", 1_000, TTL_MS_MAX) / 1_000
-    with connect(master_addrs) as client:
-        text = client.tokens.create(name, role, projects=projects, ttl_s=ttl_s)
+    return parse_duration_ms(text, "--ttl", 1_000, TTL_MS_MAX) / 1_000
+
+
+def print_token(text: str, as_json: bool) -> None:
+    from tiflow.security.tokens import parse
+
     if as_json:
         print_json({"id": parse(text)[0], "token": text})
     else:

@@ -6,6 +6,7 @@ from tiflow.client.options import check_type
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
+from tiflow.security.principal import JOIN
 from tiflow.security.tokens import TokenInfo, new_token, parse
 
 
@@ -34,11 +35,23 @@ class Tokens:
             NotFound: A project does not exist.
         """
         check_type("projects", projects, Sequence[str])
+        return self._create("tf", name, role, tuple(projects), ttl_s)
+
+    def create_for_executor(self, name: str, *, ttl_s: float = 900.0) -> str:
+        """Return a token with which one executor can join under this name, within `ttl_s`.
+
+        Raises:
+            FailedPrecondition: The masters sign no certificates.
+        """
+        authority = self._masters.call(api.GetAuthority())
+        return f"{self._create('tj', name, JOIN, (), ttl_s)}_{authority}"
+
+    def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl_s: float | None) -> str:
         check_type("ttl_s", ttl_s, float | None)
         if ttl_s is not None and not 1 <= ttl_s <= api.TTL_MS_MAX / 1_000:
             raise InvalidArgument(f"ttl_s = {ttl_s}: must be between 1 and {api.TTL_MS_MAX // 1_000}, or None")
-        token = new_token()
-        self._masters.call(api.CreateToken(*parse(token), name, role, tuple(projects), round((ttl_s or 0) * 1_000)))
+        token = new_token(prefix)
+        self._masters.call(api.CreateToken(*parse(token), name, role, projects, round((ttl_s or 0) * 1_000)))
         return token
 
     def list(self) -> tuple[TokenInfo, ...]:

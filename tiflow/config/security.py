@@ -1,5 +1,6 @@
 """The table `[security]` of the settings. The files that it names are checked when they are loaded."""
 
+import os
 from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
@@ -8,7 +9,10 @@ from tiflow.errors import InvalidArgument
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
 from tiflow.spec.rules import check_id
 from tiflow.toml import Where
-from tiflow.values import is_loopback, parse_address
+from tiflow.values import is_loopback, parse_address, parse_duration_ms
+
+JOINED = "tls"  #: directory of the key and the certificates, in the data directory of an executor that has joined
+_CERT_TTL_MS = 1_000, 366 * 86_400_000
 
 
 class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -35,6 +39,20 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     #: part of the room for jobs, specs and schedules that callers who are limited to projects can fill in each
     project_share: float = 0.5
     accept_old_callers: bool = False  #: for a new data directory in a cluster before `tiflow cluster require-auth`
+    executor_cert_ttl: str = "24h"  #: validity of the certificates of executors that have joined with a token
+
+    @property
+    def executor_cert_ttl_ms(self) -> int:
+        return parse_duration_ms(self.executor_cert_ttl, "security.executor-cert-ttl", *_CERT_TTL_MS)
+
+
+class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
+    token_file: str = ""  #: file with a join token, for which the masters sign a key of this executor
+
+    def joins(self, data_dir: str) -> bool:
+        """Whether its certificate comes from the masters."""
+        has_joined = os.path.exists(f"{data_dir}/{JOINED}/executor.pem")
+        return not (self.cert_path or self.key_path or self.insecure) and bool(self.token_file or has_joined)
 
 
 def check_master_security(
@@ -47,6 +65,7 @@ def check_master_security(
         remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
         for named in (addresses, *({"raft.peers": peer} for peer in peers)):
             _check_local(security, named, remedy, where)
+    parse_duration_ms(security.executor_cert_ttl, where("security.executor-cert-ttl"), *_CERT_TTL_MS)
     if not 0 < security.project_share <= 1:
         raise InvalidArgument(
             f"{where('security.project-share')} = {security.project_share:g}: must be above 0 and at most 1"
@@ -59,9 +78,20 @@ def check_master_security(
             raise InvalidArgument(f"{where('security.tokens')}: {error}") from None
 
 
-def check_executor_security(security: SecurityConfig, addresses: Mapping[str, str], where: Where) -> None:
+def check_executor_security(
+    security: ExecutorSecurity, data_dir: str, addresses: Mapping[str, str], masters: Sequence[str], where: Where
+) -> None:
+    if security.joins(data_dir):
+        return
+    if security.token_file:
+        raise InvalidArgument(
+            f"{where('security.token-file')} = {security.token_file}: conflicts with cert-path, key-path and "
+            "insecure; remove it, or them"
+        )
     _check_files(security, {"ca-path": security.ca_path, **_own_files(security)}, where)
-    _check_local(security, addresses, "set ca-path, cert-path and key-path", where)
+    remedy = "save the output of `tiflow executor token --name NAME` in a file, and add --token-file FILE"
+    for named in (addresses, *({"join": master} for master in masters)):
+        _check_local(security, named, remedy, where)
 
 
 def _own_files(security: SecurityConfig) -> dict[str, str]:

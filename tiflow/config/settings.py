@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.config.security import MasterSecurity, SecurityConfig, check_executor_security, check_master_security
+from tiflow.config.security import ExecutorSecurity, MasterSecurity, check_executor_security, check_master_security
 from tiflow.config.timings import check_timings
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.shared_store import check_is_url, check_url
@@ -231,7 +231,7 @@ class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 
 
 class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    name: str = ""  #: name of this executor; "": the advertise address with a dash instead of the colon
+    name: str = ""  #: name of this executor; "": that in its token or certificate, or else `address_name`
     join: tuple[str, ...] = ()  #: host:port of one or more masters
     addr: str = "127.0.0.1:10241"
     advertise_addr: str = ""
@@ -251,8 +251,13 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     sandbox: SandboxConfig = SandboxConfig()
     retention: RetentionConfig = RetentionConfig()
     results: ResultsConfig = ResultsConfig()
-    security: SecurityConfig = SecurityConfig()
+    security: ExecutorSecurity = ExecutorSecurity()
     log: LogConfig = LogConfig()
+
+    @property
+    def address_name(self) -> str:
+        """The advertise address with a dash instead of the colon."""
+        return re.sub(r"[:\[\]]+", "-", self.advertise_addr or self.addr).strip("-")
 
     @property
     def drain_timeout_s(self) -> float:
@@ -281,7 +286,7 @@ def load_master(path: str | None, **overrides: Any) -> MasterConfig:
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
     slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
-    sandbox_user, http_addr."""
+    token_file, sandbox_user, http_addr."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
@@ -395,16 +400,16 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
         raise InvalidArgument(f"{where('data-dir')} is empty; set the directory for this executor's results")
     if config.results.store:
         check_url(config.results.store, where("results.store"))
-    name = config.name or re.sub(r"[:\[\]]+", "-", advertise_addr).strip("-")
-    if not re.fullmatch(ID_CHARS, name):
+    config = replace(config, addr=addr, advertise_addr=advertise_addr, join=join)
+    if not re.fullmatch(ID_CHARS, name := config.name or config.address_name):
         raise InvalidArgument(f"{where('name')} = {show(name)}: must be {ID_WORDS}")
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
     _check_tasks(config, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
-    check_executor_security(config.security, {"addr": addr, "http-addr": http_addr}, where)
+    check_executor_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, join, where)
     _check_log(config.log, where)
-    return replace(config, name=name, addr=addr, advertise_addr=advertise_addr, http_addr=http_addr, join=join)
+    return replace(config, http_addr=http_addr)
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
@@ -512,6 +517,7 @@ _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
 _EXECUTOR_OVERRIDES = _SHARED_OVERRIDES | {
     "http_addr": "http-addr",
     "sandbox_user": "sandbox.user",
+    "token_file": "security.token-file",
     "join": "join",
     "slots": "slots",
     "labels": "labels",

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import structlog
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from tiflow import __version__, eventloop
 from tiflow import log as logging_setup
@@ -36,6 +36,7 @@ from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
 
 if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
+    from tiflow.exec.joining import Enrollment
     from tiflow.exec.runner import Runner
     from tiflow.exec.session import Session
     from tiflow.exec.worker import Settings
@@ -81,7 +82,9 @@ def _run(config: ExecutorConfig) -> int:
             settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
-            eventloop.run(_serve(config, settings, uid, guardian, restart, kind))
+            tls, enrollment = _tls(config, data_dir)
+            config = replace(config, name=_name(config, tls))
+            eventloop.run(_serve(config, settings, uid, guardian, restart, kind, tls, enrollment))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
         finally:
             guardian.close()
@@ -92,7 +95,8 @@ def _task_user(config: ExecutorConfig) -> task_user.TaskUser | None:
     if not config.sandbox.user:
         return None
     try:
-        return task_user.set_up(config.sandbox.user, config.data_dir, config.security.key_path)
+        private = {"key-path": config.security.key_path, "token-file": config.security.token_file}
+        return task_user.set_up(config.sandbox.user, config.data_dir, private)
     except task_user.Unusable as error:
         raise FailedPrecondition(f"sandbox.user = {config.sandbox.user}: {error}") from None
 
@@ -176,6 +180,8 @@ async def _serve(
     guardian: GuardianClient,
     restart: procs.Restart,
     sandbox_kind: str,
+    tls: "Tls | None",
+    enrollment: "Enrollment | None",
 ) -> None:
     from tiflow.exec.journal import Journal
     from tiflow.exec.masters import Masters
@@ -193,7 +199,6 @@ async def _serve(
     agent = Agent(slots)
     data_dir = settings.data_dir
     journal = Journal(f"{data_dir}/journal")
-    tls = _tls(config)
     credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name))
     channels = Channels(credentials)
     members = Members(settings.keeper, config.job_types, Masters(channels, config.join), channels)
@@ -211,7 +216,7 @@ async def _serve(
     async with _served(config, uid, data_dir, runner, tls), contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
-            name=config.name or config.advertise_addr or config.addr,
+            name=config.name,
             address=config.advertise_addr or config.addr,
             slots=slots,
             labels=labels | config.labels | types.labels(config.job_types),
@@ -249,23 +254,23 @@ async def _serve(
             await stack.enter_async_context(
                 Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
             )
-        monitoring = asyncio.create_task(monitor.run())
-        limiting = asyncio.create_task(bounds.run())
+        background = [asyncio.create_task(monitor.run()), asyncio.create_task(bounds.run())]
+        if enrollment is not None:
+            renewing = enrollment.renew(lambda: members.masters.addresses, lambda: session.is_open)
+            background.append(asyncio.create_task(renewing))
         connected = asyncio.create_task(session.run())
         stopped = asyncio.create_task(stop.wait())
         try:
-            await asyncio.wait([connected, stopped, monitoring, limiting], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([connected, stopped, *background], return_when=asyncio.FIRST_COMPLETED)
             if connected.done():
                 connected.result()  # raises: the leader rejects this executor
-            for task in (monitoring, limiting):
+            for task in background:
                 if task.done():
                     task.result()
             await _drain(runner, session, connected, config.drain_timeout_s)
         finally:
-            monitoring.cancel()
-            limiting.cancel()
-            stopped.cancel()
-            connected.cancel()
+            for each in (*background, stopped, connected):
+                each.cancel()
             await runner.close()
             await channels.close()
         if not agent.outbox:
@@ -309,15 +314,25 @@ async def _until_idle(runner: "Runner", timeout_s: float) -> None:
                 await asyncio.sleep(0.01)
 
 
-def _tls(config: ExecutorConfig) -> "Tls | None":
-    """Load the certificates. Raises InvalidArgument if they do not match the advertised address."""
+def _tls(config: ExecutorConfig, data_dir: str) -> tuple["Tls | None", "Enrollment | None"]:
+    """Load the certificates, or join. Raises InvalidArgument if they do not match the advertised address."""
     from tiflow.rpc.tls import Tls
 
     security = config.security
+    if security.joins(data_dir):
+        from tiflow.exec.joining import Enrollment
+
+        enrollment = Enrollment(config, data_dir)
+        return enrollment.wait(), enrollment
     tls = Tls.given(security.ca_path, security.cert_path, security.key_path, security.cert_allowed_cn)
     if tls is not None:
-        tls.check_process(EXECUTOR, parse_address(config.advertise_addr or config.addr, "advertise-addr")[0])
-    return tls
+        tls.check_process(EXECUTOR, parse_address(config.advertise_addr, "advertise-addr")[0])
+    return tls, None
+
+
+def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
+    own = tls.own()[1] if tls else None
+    return config.name or (own.name if own and own.kind == EXECUTOR else config.address_name)
 
 
 def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None) -> "Settings":

@@ -20,19 +20,19 @@ class Masters:
 
     def __init__(self, channels: Channels, addresses: Sequence[str]) -> None:
         self._channels = channels
-        self._addresses = list(addresses)
+        self.addresses = list(addresses)
         self._next = 0
         self._leader = ""
 
     def follow(self, leader: str, addresses: Sequence[str]) -> None:
         """Direct calls to `leader`, which the session has found. `addresses`: all masters."""
         self._leader = leader
-        self._addresses = list(addresses)
+        self.addresses = list(addresses)
 
     async def call(self, request: Request[Reply], *, timeout_s: float = TIMEOUT_S) -> Reply:
         """Call the leader. Raises the error of the master, or, if it does not reply, Unavailable, or OutcomeUnknown
         for a write. In that case the next call goes to another master."""
-        address = self._leader or self._addresses[self._next % len(self._addresses)]
+        address = self._leader or self.addresses[self._next % len(self.addresses)]
         try:
             return await self._channels.ask(address, request, timeout_s=timeout_s)
         except grpc.RpcError as failure:

@@ -71,8 +71,9 @@ class TaskUser(NamedTuple):
 _user: TaskUser | None = None  #: set in the agent only; global, like the credentials of a process
 
 
-def set_up(name: str, data_dir: str, key_path: str) -> TaskUser:
-    """Prepare the agent and its data directory for tasks of this user. Raises Unusable, OSError."""
+def set_up(name: str, data_dir: str, private: dict[str, str]) -> TaskUser:
+    """Prepare the agent and its data directory for tasks of this user. `private`: files that it must not be able to
+    read, by their settings. Raises Unusable, OSError."""
     global _user
     user = TaskUser.named(name)
     if user.uid in (0, os.geteuid()):
@@ -89,8 +90,9 @@ def set_up(name: str, data_dir: str, key_path: str) -> TaskUser:
                 os.chmod(os.path.abspath(f"{data_dir}/{part}"), 0o700)  # a task may have changed it
     except PermissionError:
         raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory") from None
-    if key_path and _can_read(key_path):
-        raise Unusable(f"this user can read key-path = {key_path}; give it to the executor's user, with mode 0600")
+    for key, path in private.items():
+        if path and can_read(path):
+            raise Unusable(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
     return user
 
 
@@ -109,7 +111,7 @@ def file_access() -> Iterator[None]:
 
 
 @file_access()
-def _can_read(path: str) -> bool:
+def can_read(path: str) -> bool:
     try:
         os.close(os.open(path, os.O_RDONLY))
     except OSError:

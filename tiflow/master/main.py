@@ -23,6 +23,7 @@ from tiflow.master.access.audit import Audit
 from tiflow.master.access.authentication import Authenticator
 from tiflow.master.access.gate import Gate
 from tiflow.master.access.identity import Identity
+from tiflow.master.access.joining import JoinService
 from tiflow.master.access.limits import Limits
 from tiflow.master.access.service import AccessService
 from tiflow.master.archive import Archive
@@ -337,6 +338,14 @@ class _Master:
             gate.audit,
             Limits(self.config.security.project_share),
             self.access,
+            JoinService(
+                self.service,
+                self.proposer,
+                self.identity,
+                gate.authenticator,
+                [*self.config.http.allowed_hosts, *(parse_address(one.address, "peers")[0] for one in self.members)],
+                self.config.security.executor_cert_ttl_ms,
+            ),
             self.service,
             self.read_relay,
             framework,

@@ -551,6 +551,21 @@ class RevokeCertificates(Request[None], frozen=True):
     name: Text
 
 
+class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
+    """Sign the key of an executor that has a join token or a certificate. Return the trusted CAs and the certificate,
+    as PEM."""
+
+    name: Text  #: "": that of the caller
+    host: Text
+    public_key: Annotated[bytes, Meta(max_length=256)]  #: DER
+
+
+class GetAuthority(Request[str], frozen=True):
+    """Return the SHA-256 of the CA that signs for executors, in hexadecimal."""
+
+    reads = True
+
+
 class RequireAuth(Request[None], frozen=True):
     """Refuse callers without an identity, which an upgraded cluster accepts until then."""
 

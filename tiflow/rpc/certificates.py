@@ -4,6 +4,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,8 @@ from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
+    PublicFormat,
+    load_der_public_key,
     load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -85,7 +88,16 @@ class Authority:
         own = [one for one in certificates if one.public_key() == key.public_key()]
         if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise FailedPrecondition(f"{key_path}: must be the EC or RSA key of a certificate in {path}")
-        self.certificate, self._key = own[0], key
+        self.certificate, self._key, self._trusted = own[0], key, certificates
+
+    @property
+    def digest(self) -> str:
+        """The SHA-256 of its certificate, in hexadecimal."""
+        return self.certificate.fingerprint(hashes.SHA256()).hex()
+
+    def trusted(self) -> bytes:
+        """Return all certificates in its file as PEM, and nothing else that the file may contain."""
+        return b"".join(one.public_bytes(Encoding.PEM) for one in self._trusted)
 
     def sign(self, public_key: Any, principal: Principal, hosts: Sequence[str], validity: timedelta) -> bytes:
         """Return a certificate as PEM. Raises InvalidArgument if a host is invalid."""
@@ -137,6 +149,25 @@ def issue(
                 f"{key} = {show(name)}: must be 1 to 64 letters, digits, '.', '_' or '-'; 'ca' is reserved for the CA"
             )
     return Authority(*_files(directory, CA), cluster).issue(directory, principal.name, principal, hosts, days)
+
+
+def public_key_of(key_path: Path) -> bytes:
+    """Return the public part of a key as DER. A missing key is created. Raises FailedPrecondition and OSError."""
+    if not key_path.exists():
+        write_file(key_path, _pem(ec.generate_private_key(ec.SECP256R1())))
+    try:
+        key = load_pem_private_key(key_path.read_bytes(), None)
+    except (ValueError, TypeError):
+        raise FailedPrecondition(f"{key_path}: is damaged; remove its directory, and join with a new token") from None
+    return key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def load_public_key(data: bytes) -> ec.EllipticCurvePublicKey:
+    """Decode what `public_key_of` returns. Raises InvalidArgument."""
+    with suppress(ValueError, UnsupportedAlgorithm):
+        if isinstance(key := load_der_public_key(data), ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1":
+            return key
+    raise InvalidArgument("public_key: must be a key of the curve P-256, as DER")
 
 
 def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
@@ -231,5 +262,9 @@ def _files(directory: Path, name: str) -> tuple[Path, Path]:
 
 
 def _write(target: Path, pem: bytes, key_target: Path, key: ec.EllipticCurvePrivateKey) -> None:
-    write_file(key_target, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    write_file(key_target, _pem(key))
     write_file(target, pem, mode=0o644)
+
+
+def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -1,6 +1,7 @@
 """Reusable channels to other processes of the cluster, for an event loop."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypeAlias, TypeVar
 
@@ -15,6 +16,7 @@ from tiflow.rpc.tls import Credentials, open_aio_channel
 Reply = TypeVar("Reply")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
 
+RETIRED_S = 600.0
 CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used one is closed
 
 
@@ -26,7 +28,9 @@ class Channels:
         self._credentials = credentials
         self._stamp = credentials.stamp() if credentials is not None else ()
         self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}  #: the least recently used first
-        self._old: list[grpc.aio.Channel] = []  #: replaced channels, which may still have calls
+        self._old: dict[
+            grpc.aio.Channel, float
+        ] = {}  #: replaced channels, which may still have calls, and since when
 
     async def ask(
         self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
@@ -96,12 +100,18 @@ class Channels:
     def _channel(self, address: str, *, to_master: bool = True) -> grpc.aio.Channel:
         if self._credentials is not None and (stamp := self._credentials.stamp()) != self._stamp:
             self._stamp = stamp
-            self._old += self._channels.values()
+            self._retire(*self._channels.values())
             self._channels.clear()
         channel = self._channels.pop((address, to_master), None) or open_aio_channel(
             address, self._credentials, self._options, to_master=to_master
         )
         self._channels[address, to_master] = channel
         if len(self._channels) > CHANNELS_MAX:
-            self._old.append(self._channels.pop(next(iter(self._channels))))
+            self._retire(self._channels.pop(next(iter(self._channels))))
         return channel
+
+    def _retire(self, *channels: grpc.aio.Channel) -> None:
+        """Keep channels for a while, for their calls. gRPC closes one that has no reference."""
+        now_s = time.monotonic()
+        self._old = {one: since_s for one, since_s in self._old.items() if now_s - since_s < RETIRED_S}
+        self._old |= dict.fromkeys(channels, now_s)

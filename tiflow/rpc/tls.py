@@ -4,6 +4,7 @@ A URI in a certificate says whose it is. gRPC shows it only to servers, so the c
 host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart.
 """
 
+import hashlib
 import ipaddress
 import os
 import socket
@@ -28,6 +29,7 @@ if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients 
 
 MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
+FETCH_S_MAX = 3.0
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
@@ -133,7 +135,7 @@ class Tls(Struct, tag=True):
                 "processes would reject it; use a certificate of this CA"
             )
         names = _names_of(chain[0])
-        if host is not None and not any(_covers(name, host) for name in names):
+        if host is not None and not any(covers(name, host) for name in names):
             raise InvalidArgument(
                 f"cert-path = {self.cert_path}: is valid for {', '.join(names) or 'no host'}, not for {host}, which "
                 f"is the address of this process; create one with {host} as a subject alternative name"
@@ -153,6 +155,7 @@ class Tls(Struct, tag=True):
 
         def configuration() -> Any:
             ca, chain, key = self._read()
+            chain = b"\n".join((chain, ca))  # for `fetch_authority`
             return grpc.ssl_server_certificate_configuration([(key, chain)], guest.CERTIFICATE + ca)
 
         def renewed() -> Any:
@@ -198,7 +201,7 @@ class Tls(Struct, tag=True):
             )
         except (OSError, ValueError, InvalidArgument):
             return " ".join(details.split())
-        if any(_covers(name, self.master_host(host)) for name in names):
+        if any(covers(name, self.master_host(host)) for name in names):
             return " ".join(details.split())
         if self.checks_masters:
             return (
@@ -226,7 +229,7 @@ class Tls(Struct, tag=True):
     def is_for(self, context: Any, host: str) -> bool:
         """Whether the caller's certificate, in a call with this server context, is valid for `host`."""
         names = context.auth_context().get("x509_subject_alternative_name", ())
-        return any(_covers(name.decode(errors="replace"), host) for name in names)
+        return any(covers(name.decode(errors="replace"), host) for name in names)
 
     def stamp(self) -> tuple[tuple[int, int], ...]:
         """Return a value that changes when a file changes."""
@@ -272,6 +275,26 @@ def _open(module: Any, address: str, credentials: Credentials, options: Options,
     return module.insecure_channel(address, options=options)
 
 
+def fetch_authority(address: str, digest: str) -> bytes | None:
+    """Return the CA with this SHA-256 as PEM, if the server shows it. It is not a proof of who the server is.
+
+    Raises OSError.
+    """
+    host, _, port = address.rpartition(":")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    with (
+        socket.create_connection((host.strip("[]"), int(port)), FETCH_S_MAX) as raw,
+        context.wrap_socket(raw) as connection,
+    ):
+        chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
+    shown = (one.public_bytes() for one in chain or ())
+    return next(
+        (pem.encode() for pem in shown if hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == digest), None
+    )
+
+
 def add_port(server: grpc.aio.Server, address: str, tls: Tls | None, host: str | None = None) -> int:
     """Let a server listen on an address, and return the port; 0 if this fails. `host` is its name for clients."""
     try:
@@ -311,7 +334,7 @@ def _names_of(certificate: "x509.Certificate") -> list[str]:
     return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
 
 
-def _covers(name: str, host: str) -> bool:
+def covers(name: str, host: str) -> bool:
     """Whether a name in a certificate matches a host.
 
     A `*` matches exactly the first label (RFC 6125, 6.4.3). gRPC does not accept it before a single label, as in

@@ -531,6 +531,7 @@ class RevokeCertificates(Record, frozen=True, tag=50):
     since: ClassVar[int] = 5
 
     name: str
+    join_tokens: tuple[str, ...] = ()  #: ids of those with which an executor could get another one
 
 
 class RequireAuth(Record, frozen=True, tag=51):

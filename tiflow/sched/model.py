@@ -368,7 +368,8 @@ class Access(Record, frozen=True):
     """What the masters need to authenticate callers."""
 
     tokens: tuple[AccessToken, ...] = ()
-    revoked_names: dict[str, Millis] = {}  #: certificates with this name are refused if they are not newer
+    #: certificates with this name are refused if they are not newer. NAME/ID: this token cannot join as NAME
+    revoked_names: dict[str, Millis] = {}
     revoked_revision: int = 0  #: of the last command that took rights away
     is_required: bool = False  #: see `RequireAuth`
 

@@ -112,6 +112,8 @@ RIGHTS: Final = {
     "RevokeToken": _ADMINISTER,
     "RevokeCertificates": _ADMINISTER,
     "RequireAuth": _ADMINISTER,
+    "GetAuthority": _ADMINISTER,
+    "IssueCertificate": Right(also=(EXECUTOR, JOIN)),
     # ---- between masters
     "Authenticate": _MASTERS,
     "ShareToken": _MASTERS,

@@ -15,7 +15,7 @@ from tiflow.security.files import config_dir
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
 #: `tj_` is a join token, which may end with the digest of the CA. 43 letters and digits have 256 bits
-_STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_[0-9a-f]{{64}})?")
+_STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_([0-9a-f]{{64}}))?")
 _ANY = re.compile(rf"t[a-z]_[\w.-]{{1,{CHARS_MAX}}}", re.ASCII)
 
 
@@ -40,6 +40,11 @@ def parse(token: str) -> tuple[str, bytes]:
     """Return the id and the digest of the secret; ("", b"") for any other text."""
     found = _STORED.fullmatch(token)
     return (found[1], hashlib.sha256(found[2].encode()).digest()) if found else ("", b"")
+
+
+def authority_of(token: str) -> str:
+    """Return the digest of the CA in a join token; "" if it has none."""
+    return (found[3] or "") if (found := _STORED.fullmatch(token)) else ""
 
 
 def from_header(authorization: str) -> str:

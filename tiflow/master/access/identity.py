@@ -79,18 +79,24 @@ class Identity:
         self.save_for_clients()
 
     def save_for_clients(self) -> None:
-        """Without TLS, put the token where the clients of this user look for it. Call it when the port is bound."""
-        if isinstance(self.credentials, LocalKey):
-            for address in {self._config.addr, self._config.advertise_addr}:
-                Path(tokens.saved_ca_path(address)).unlink(missing_ok=True)  # of another cluster
+        """Put the token and the CA where the clients of this user look for them. Call it when the port is bound."""
+        self.remove_for_clients()  # of another cluster
+        with suppress(OSError):  # the user of a service may have no home directory
+            for address in () if self.is_insecure else self._own_addresses():
+                if self.tls:
+                    write_file(Path(tokens.saved_ca_path(address)), Path(self.tls.ca_path).read_bytes())
                 write_file(tokens.saved_token_path(address), (self._directory / ADMIN_TOKEN).read_bytes())
 
     def remove_for_clients(self) -> None:
         """Keep clients from sending the token to the next process that has this port."""
-        if isinstance(self.credentials, LocalKey):
-            for address in {self._config.addr, self._config.advertise_addr}:
+        for address in self._own_addresses():
+            for path in (tokens.saved_token_path(address), tokens.saved_ca_path(address)):
                 with suppress(OSError):
-                    os.remove(tokens.saved_token_path(address))
+                    os.remove(path)
+
+    def _own_addresses(self) -> set[str]:
+        host, port = parse_address(self._config.addr, "addr")
+        return {f"127.0.0.1:{port}" if is_wildcard(host) else self._config.addr, self._config.advertise_addr}
 
     def _load_tls(self) -> Tls | None:
         config, security = self._config, self._config.security

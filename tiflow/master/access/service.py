@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from fnmatch import fnmatchcase
 
 import structlog
 
@@ -84,7 +85,9 @@ class AccessService:
         check_id("name", request.name)
         if self._identity.tls is None:
             raise FailedPrecondition("this cluster uses no certificates; `tiflow token revoke` revokes a token")
-        await self._proposer.propose(RevokeCertificates(request.name))
+        joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN and not one.used_by)
+        ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
+        await self._proposer.propose(RevokeCertificates(request.name, ids))
         if request.name in {master.name for master in await self._ask_masters()}:
             raise InvalidArgument(
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; replace the CA "

@@ -1,0 +1,100 @@
+"""The service that signs the keys of executors. See `master.service` for the conventions."""
+
+import asyncio
+import hashlib
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import timedelta
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from tiflow.master.access.authentication import Authenticator
+from tiflow.master.access.identity import Identity
+from tiflow.master.proposer import Proposer
+from tiflow.master.state_reader import StateReader
+from tiflow.rpc import api
+from tiflow.rpc.tls import covers
+from tiflow.sched.commands import UseToken
+from tiflow.security.principal import EXECUTOR, JOIN, Caller, Principal
+from tiflow.spec.rules import check_id
+from tiflow.values import is_loopback
+
+if TYPE_CHECKING:
+    from tiflow.rpc.certificates import Authority
+
+RESOLVE_S = 1.0
+
+
+class JoinService:
+    """`hosts` are the names by which clients call masters, and `ttl_ms` is the validity of a certificate."""
+
+    def __init__(
+        self,
+        reader: StateReader,
+        proposer: Proposer,
+        identity: Identity,
+        authenticator: Authenticator,
+        hosts: Iterable[str],
+        ttl_ms: int,
+    ) -> None:
+        self._reader = reader
+        self._proposer = proposer
+        self._identity = identity
+        self._authenticator = authenticator
+        self._hosts = [host for host in hosts if not is_loopback(host)]
+        self._ttl = timedelta(milliseconds=ttl_ms)
+
+    async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
+        return self._authority().digest
+
+    async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
+        from tiflow.rpc.certificates import load_public_key
+
+        authority, principal = self._authority(), caller.principal
+        name = _allowed_name(principal, request.name or principal.name)
+        for host in (request.host, name):  # some clients take the common name for a host
+            await self._check_host(host, caller.peer)
+        access = (await self._reader.read()).access
+        self._authenticator.check(principal)  # it may have been revoked in the meantime
+        if f"{name}/{principal.proof_id}" in access.revoked_names:
+            raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
+        key = load_public_key(request.public_key)
+        certificate = authority.sign(key, Principal(EXECUTOR, name), [request.host], self._ttl)
+        if principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
+            await self._proposer.propose(UseToken(principal.proof_id, hashlib.sha256(request.public_key).digest()))
+        return authority.trusted(), certificate
+
+    def _authority(self) -> "Authority":
+        if self._identity.tls is None:
+            raise FailedPrecondition("this cluster has no TLS, so executors join without a token")
+        if self._identity.authority is None:
+            raise FailedPrecondition(
+                "the masters cannot sign certificates; set their [security] ca-key-path, or create one with "
+                "`tiflow cert issue DIR NAME --kind executor --host HOST`"
+            )
+        return self._identity.authority
+
+    async def _check_host(self, host: str, peer: str) -> None:
+        """Browsers and curl recognize a master by its host, so only that machine gets a certificate for it."""
+        if "*" in host:
+            raise InvalidArgument(f"advertise-addr = {host[:128]}: must be a single host")
+        if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
+            return
+        with suppress(OSError):  # also TimeoutError
+            async with asyncio.timeout(RESOLVE_S):
+                found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None)
+            if any(covers(str(one[4][0]), peer) for one in found):
+                return
+        raise PermissionDenied(f"{host}: is the host of a master, and this executor calls from {peer}; use its own")
+
+
+def _allowed_name(principal: Principal, name: str) -> str:
+    if principal.role != JOIN and (principal.kind, principal.proof) != (EXECUTOR, "certificate"):
+        raise FailedPrecondition("an executor gets a certificate only for a token from `tiflow executor token`")
+    if "*" in name:
+        raise InvalidArgument(f"name: is missing; set --name to one that matches {principal.name}")
+    check_id("name", name)
+    if not (fnmatchcase(name, principal.name) if principal.role == JOIN else name == principal.name):
+        raise PermissionDenied(f"name = {name}: the {principal.proof} is for {principal.name}; use that name")
+    return name
