@@ -29,6 +29,8 @@ __version__ = "0.1.0"
 __all__ = [
     "AlreadyExists",
     "Attempt",
+    "AuditCheck",
+    "AuditLine",
     "BrokenPool",
     "Client",
     "ClusterInfo",
@@ -68,6 +70,7 @@ __all__ = [
     "RetryPolicy",
     "RunInfo",
     "ScheduleInfo",
+    "SecretInfo",
     "TaskAttempts",
     "TaskFailed",
     "TaskFile",

@@ -34,6 +34,7 @@ from tiflow.sched.commands import (
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
+    DeleteSecret,
     DrainExecutor,
     Entry,
     ExpireExecutor,
@@ -47,6 +48,7 @@ from tiflow.sched.commands import (
     PlaceTasks,
     PruneJobs,
     PutSchedule,
+    PutSecret,
     RegisterExecutor,
     RequireAuth,
     RerunLost,
@@ -97,6 +99,7 @@ from tiflow.sched.model import (
     Retry,
     Saved,
     Schedule,
+    Secret,
     Story,
     Submission,
     TaskStep,
@@ -548,7 +551,11 @@ class Recorder:
         new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
-        self.propose(RevokeCertificates("e7"), RequireAuth())
+        self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
+        secret = Secret("default/db", "key", b"sealed", "admin")
+        self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
+        group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
+        self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

@@ -29,13 +29,15 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 #: Written independently of the table, so that a slip in it fails. Each role also has the methods of those before it.
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
-    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status",
+    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "|GetTicket",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
-    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth",
-    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?",
+    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
+    "|GetAuthority|ReadAudit|.*Secrets?",
+    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|FindMember|IssueCertificate",
     "metrics": "GetCaller",
-    "join": "GetCaller",
+    "join": "GetCaller|IssueCertificate",
     "master": ".*",
 }
 #: claims that only a master is believed
@@ -161,7 +163,8 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
     assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
-    assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == {"StartWorkers", "StopWorkers"}
+    for_executors = {"StartWorkers", "StopWorkers", "FindMember"}
+    assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
 
 
 def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
@@ -251,7 +254,9 @@ def about(kind: Any, objects: dict[str, Any]) -> bytes:
     """Return a request for these objects; b"" if the method takes none of them."""
     objects = objects | ({"name": "theirs"} if "Schedule" in kind.__name__ else {})
     own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
-    if not own or "Token" in kind.__name__ or kind is api.ReadExecutor:
+    if not own or re.search("Token|Secret", kind.__name__):
         return b""
+    if kind is api.ReadExecutor:
+        return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
     examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP}
     return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

@@ -1,6 +1,6 @@
 """The client for asyncio, with the methods of `tiflow.Client`."""
 
-from tiflow.aio.client import Checkpoints, Client, JobHandle, Projects, Schedules, Tokens
+from tiflow.aio.client import Audit, Checkpoints, Client, JobHandle, Projects, Schedules, Secrets, Tokens
 from tiflow.aio.pool import Pool
 
-__all__ = ["Checkpoints", "Client", "JobHandle", "Pool", "Projects", "Schedules", "Tokens"]
+__all__ = ["Audit", "Checkpoints", "Client", "JobHandle", "Pool", "Projects", "Schedules", "Secrets", "Tokens"]

@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from typing import Any, Self, Unpack
 
 from tiflow.aio.pool import Pool, T
+from tiflow.client.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
 from tiflow.client.jobs import JobList
 from tiflow.client.logs import LogChunk
@@ -15,6 +16,9 @@ from tiflow.client.options import (
 )
 from tiflow.client.results import Result
 from tiflow.rpc.channel import TIMEOUT_S
+from tiflow.security.audit import AuditCheck
+from tiflow.security.principal import Principal
+from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import JobErrors, TaskAttempts
 from tiflow.spec.model import JobSpec
 from tiflow.spec.views import (
@@ -32,10 +36,11 @@ from tiflow.spec.views import (
     MoveInfo,
     ProjectInfo,
     ScheduleInfo,
+    SecretInfo,
     TaskInfo,
 )
 
-__all__ = ["Checkpoints", "Client", "JobHandle", "Pool", "Projects", "Schedules"]
+__all__ = ["Audit", "Checkpoints", "Client", "JobHandle", "Pool", "Projects", "Schedules", "Secrets", "Tokens"]
 
 class Client:
     """A `tiflow.Client` for asyncio, with the same arguments, methods and errors.
@@ -53,6 +58,9 @@ class Client:
 
     projects: Projects
     schedules: Schedules
+    tokens: Tokens
+    secrets: Secrets
+    audit: Audit
     async def __aenter__(self) -> Self: ...
     async def __aexit__(self, *error: object) -> None: ...
     def __init__(
@@ -61,6 +69,7 @@ class Client:
         *,
         timeout_s: float = TIMEOUT_S,
         refused_s: float | None = None,
+        token: str = "",
         ca_path: str = "",
         cert_path: str = "",
         key_path: str = "",
@@ -181,6 +190,12 @@ class Client:
         """Yield the content of a file from `files`, in parts. Raises NotFound or Unavailable."""
     async def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job."""
+    async def whoami(self) -> Principal:
+        """Return the name, the role and the projects of this client."""
+    async def revoke_certificates(self, name: str) -> None:
+        """Refuse all certificates that were issued until now to the user or the executor with this name."""
+    async def require_auth(self) -> None:
+        """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then."""
     async def executors(self) -> tuple[ExecutorInfo, ...]:
         """List the registered executors, including those that are gone."""
     async def drain(self, name: str, *, deadline_s: float | None = None) -> ExecutorInfo:
@@ -271,6 +286,38 @@ class Schedules:
         """Delete a schedule, but not its runs."""
     async def trigger(self, name: str) -> JobHandle:
         """Start a run now, even if another one has not ended or the schedule is paused. Raises NotFound."""
+
+class Tokens:
+    """`client.tokens` for asyncio."""
+
+    async def create(self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = None) -> str:
+        """Return a new token. It cannot be read again, because the masters get only a digest of it."""
+    async def create_for_executor(self, name: str, *, ttl_s: float = 900.0) -> str:
+        """Return a token with which one executor can join under this name, within `ttl_s`."""
+    async def list(self) -> tuple[TokenInfo, ...]:
+        """List the tokens, sorted by name."""
+    async def revoke(self, id: str) -> TokenInfo:
+        """Refuse a token from now on, and end its open streams. `id` may also be the token. Raises NotFound."""
+
+class Secrets:
+    """`client.secrets` for asyncio."""
+
+    async def put(self, name: str, value: str) -> SecretInfo:
+        """Create or replace a secret. Tasks that are already placed keep the old value."""
+    async def list(self) -> tuple[SecretInfo, ...]:
+        """List the secrets without their values, sorted by name."""
+    async def delete(self, name: str) -> None:
+        """Delete a secret. Tasks that need it fail from now on. Raises NotFound."""
+
+class Audit:
+    """`client.audit` for asyncio."""
+
+    async def read(
+        self, *, since_s: float = 86400, by: str = "", project: str = "", refused: bool = False, limit: int = 1000
+    ) -> AuditLines:
+        """Return the newest lines of all masters."""
+    async def verify(self) -> tuple[AuditCheck, ...]:
+        """Check the whole log of each master for lines that were changed, removed or inserted."""
 
 class Projects:
     """`client.projects` for asyncio."""

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 from tiflow.aio import cancel
 from tiflow.aio.pool import Pool
 from tiflow.aio.threads import Threads
-from tiflow.client import checkpoints, client, handle, projects, schedules, tokens
+from tiflow.client import audit, checkpoints, client, handle, projects, schedules, secrets, tokens
 from tiflow.client.options import check_type
 from tiflow.client.pool import PoolExecutor
 from tiflow.errors import OutcomeUnknown
@@ -132,6 +132,14 @@ class Schedules(Wrapper, of=schedules.Schedules):
 
 class Tokens(Wrapper, of=tokens.Tokens):
     """`client.tokens` for asyncio."""
+
+
+class Secrets(Wrapper, of=secrets.Secrets):
+    """`client.secrets` for asyncio."""
+
+
+class Audit(Wrapper, of=audit.Audit):
+    """`client.audit` for asyncio."""
 
 
 class Projects(Wrapper, of=projects.Projects):

@@ -29,6 +29,8 @@ COMMANDS = {
     "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
     "token": ("tiflow.cli.token:token", "Create, list and revoke tokens."),
     "whoami": ("tiflow.cli.token:whoami", "Show your name, role and projects."),
+    "secret": ("tiflow.cli.secret:secret", "Store the secrets of jobs."),
+    "audit": ("tiflow.cli.audit:audit", "Show who has done what."),
     "cert": ("tiflow.cli.cert:cert", "Create and revoke TLS certificates."),
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),

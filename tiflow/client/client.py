@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar, Unpack
 from msgspec.structs import replace
 
 from tiflow import ids
+from tiflow.client.audit import Audit
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
@@ -28,6 +29,7 @@ from tiflow.client.options import (
 from tiflow.client.pool import PoolExecutor
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
+from tiflow.client.secrets import Secrets
 from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking
 from tiflow.client.tokens import Tokens
 from tiflow.clock import SystemClock
@@ -104,7 +106,7 @@ class Client(JobMethods):
         paths = {"ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
         if not any(paths.values()):
             paths = {name: os.environ.get(f"TIFLOW_{name.upper()}", "") for name in paths}
-        self._reconnect = partial(Client, addresses, timeout_s=timeout_s, refused_s=refused_s, **paths)
+        self._reconnect = partial(_reconnect, addresses, timeout_s, refused_s, paths.copy())
         paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
         self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
         self._executors = ExecutorChannels(self._masters)
@@ -112,6 +114,8 @@ class Client(JobMethods):
         self._clock = SystemClock()
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
         self.tokens = Tokens(self._masters)  #: tokens of people and programs; see `Tokens`
+        self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
+        self.audit = Audit(self._masters)  #: who has done what; see `Audit`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(self._masters, self._rng, self._clock, lambda id, uid: JobHandle(self, id, uid))
 
@@ -436,3 +440,9 @@ class Client(JobMethods):
                 raise OutcomeUnknown(f"job {first} has not ended after {timeout_s:g} s (jobs left: {len(pending)})")
             time.sleep(min(max(pause_s, POLL_S_MIN * len(pending)), ROUND_PAUSE_S_MAX, left_s))
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
+
+
+def _reconnect(addresses: Sequence[str], timeout_s: float, refused_s: float | None, paths: dict[str, str]) -> Client:
+    """Unpickle a client. A task that cannot read the certificates of its submitter uses its own token."""
+    is_readable = all(os.access(path, os.R_OK) for path in paths.values() if path)
+    return Client(addresses, timeout_s=timeout_s, refused_s=refused_s, **(paths if is_readable else {}))

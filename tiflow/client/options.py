@@ -43,6 +43,8 @@ class CommonOptions(TypedDict, total=False):
     limits: Limits  #: limits of each attempt, for example of its memory; unlimited by default
     #: "rerun", the default, computes a result again if it is lost with its executor; "fail" lets the job fail
     on_lost_result: str
+    #: environment variables with secret values, such as ``{"DB_PASSWORD": "payroll/db"}``; see `Secrets`
+    secrets: Mapping[str, str]
 
 
 class JobOptions(CommonOptions, total=False):
@@ -146,6 +148,7 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
         timeout_ms=milliseconds(options, "timeout_s", 0),
         grace_ms=milliseconds(options, "grace_s", 5),
         limits=options.get("limits", Limits()),
+        secrets=dict(options.get("secrets", {})),
         **fields,
     )
 

@@ -25,6 +25,8 @@ from tiflow.errors import TaskStopped as TaskStopped
 from tiflow.errors import TiflowError as TiflowError
 from tiflow.errors import Unauthenticated as Unauthenticated
 from tiflow.errors import Unavailable as Unavailable
+from tiflow.security.audit import AuditCheck as AuditCheck
+from tiflow.security.audit import AuditLine as AuditLine
 from tiflow.security.principal import Principal as Principal
 from tiflow.security.tokens import TokenInfo as TokenInfo
 from tiflow.spec.attempts import Attempt as Attempt
@@ -51,5 +53,6 @@ from tiflow.spec.views import MoveInfo as MoveInfo
 from tiflow.spec.views import ProjectInfo as ProjectInfo
 from tiflow.spec.views import RunInfo as RunInfo
 from tiflow.spec.views import ScheduleInfo as ScheduleInfo
+from tiflow.spec.views import SecretInfo as SecretInfo
 from tiflow.spec.views import TaskInfo as TaskInfo
 from tiflow.spec.views import TaskStep as TaskStep

@@ -2,8 +2,9 @@
 
 import os
 from collections.abc import Mapping, Sequence
+from typing import Annotated
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
@@ -53,6 +54,16 @@ class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
         """Whether its certificate comes from the masters."""
         has_joined = os.path.exists(f"{data_dir}/{JOINED}/executor.pem")
         return not (self.cert_path or self.key_path or self.insecure) and bool(self.token_file or has_joined)
+
+
+class AuditConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    file_bytes_max: Annotated[int, Meta(ge=4_096)] = 16 << 20  #: size at which the file is rotated
+    file_backups: Annotated[int, Meta(ge=1, le=100)] = 32  #: number of rotated files that are kept
+
+
+class SecretsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    #: absolute patterns of the files that jobs may name as secrets; {project} is the project of the job
+    files: tuple[Annotated[str, Meta(pattern="^/")], ...] = ()
 
 
 def check_master_security(

@@ -12,7 +12,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.config.security import ExecutorSecurity, MasterSecurity, check_executor_security, check_master_security
+from tiflow.config.security import (
+    AuditConfig,
+    ExecutorSecurity,
+    MasterSecurity,
+    SecretsConfig,
+    check_executor_security,
+    check_master_security,
+)
 from tiflow.config.timings import check_timings
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.shared_store import check_is_url, check_url
@@ -150,6 +157,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
     security: MasterSecurity = MasterSecurity()
+    audit: AuditConfig = AuditConfig()
     log: LogConfig = LogConfig()
 
     @property
@@ -252,6 +260,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     retention: RetentionConfig = RetentionConfig()
     results: ResultsConfig = ResultsConfig()
     security: ExecutorSecurity = ExecutorSecurity()
+    secrets: SecretsConfig = SecretsConfig()
     log: LogConfig = LogConfig()
 
     @property

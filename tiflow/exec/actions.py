@@ -4,6 +4,7 @@ from typing import TypeAlias
 
 from msgspec import Raw, Struct
 
+from tiflow.exec.mask import Mask
 from tiflow.spec.model import GroupSpec
 
 
@@ -21,6 +22,10 @@ class Assignment(Struct, frozen=True):
     left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
     tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
+    secrets: dict[str, str] = {}  #: values of `spec.secrets`, by variable
+
+    def mask(self) -> Mask:
+        return Mask(self.spec.secrets, self.secrets)
 
     @property
     def group(self) -> str:

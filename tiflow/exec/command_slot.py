@@ -13,7 +13,9 @@ from msgspec import msgpack
 from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.actions import Run
 from tiflow.exec.last_line import LastLine
+from tiflow.exec.mask import Mask
 from tiflow.exec.results import Keeper, ResultTooLarge
+from tiflow.exec.task_tokens import TokenFile
 from tiflow.exec.trees import make_work_dir
 from tiflow.exec.worker_resources import remove
 from tiflow.spec.items import item_text
@@ -87,6 +89,8 @@ class CommandSlot:
         self.work_dir = f"{data_dir}/work/{token}"
         self.stdout_result: StdoutResult | None = None  #: None: stdout is not the result
         self.last_line = LastLine()
+        self.token_file: TokenFile | None = None
+        self._masks: dict[int, Mask] = {}  #: by descriptor of the read end
         self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
         self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
         self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
@@ -104,6 +108,7 @@ class CommandSlot:
             os.set_blocking(read_end, False)
             self._pipes[read_end] = logs.BoundedLog(path, log_bytes_max)
             self._logs.append(self._pipes[read_end])
+            self._masks[read_end] = assignment.mask()
             self.child_fds.append(write_end)
             asyncio.get_running_loop().add_reader(read_end, self._copy, read_end)
 
@@ -138,6 +143,8 @@ class CommandSlot:
             log.close()
         if self.stdout_result is not None:
             self.stdout_result.close()
+        if self.token_file is not None:
+            self.token_file.close()
         discard(self.work_dir)
 
     def _read_remaining(self) -> None:
@@ -147,6 +154,7 @@ class CommandSlot:
             left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
             while left > 0 and (size := self._copy(fd)):
                 left -= size
+            self._log(fd, self._masks[fd].flush())
             asyncio.get_running_loop().remove_reader(fd)
             os.close(fd)
         self._pipes.clear()
@@ -166,13 +174,15 @@ class CommandSlot:
         if not data:
             asyncio.get_running_loop().remove_reader(fd)
             return 0
-        log = self._pipes[fd]
-        log.write(data)
-        if log is self._logs[1]:
-            self.last_line.write(data)
-        if self.stdout_result is not None and log is self._logs[0]:
+        self._log(fd, self._masks[fd].feed(data))
+        if self.stdout_result is not None and self._pipes[fd] is self._logs[0]:
             self.stdout_result.write(data)
         return len(data)
+
+    def _log(self, fd: int, data: bytes) -> None:
+        self._pipes[fd].write(data)
+        if self._pipes[fd] is self._logs[1]:
+            self.last_line.write(data)
 
 
 def discard(work_dir: str) -> None:

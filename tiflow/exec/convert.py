@@ -1,11 +1,14 @@
 """Conversion between protobuf messages and the executor's types."""
 
+from collections.abc import Sequence
+
 import msgspec
 from msgspec import Raw, msgpack
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.actions import Assignment
 from tiflow.exec.outbox import Batch, Report
+from tiflow.exec.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import GroupSpec
 from tiflow.spec.rules import check_id
@@ -15,8 +18,9 @@ _decode_group = msgpack.Decoder(GroupSpec).decode
 _decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
 
 
-def assignment(message: pb.Assignment) -> Assignment:
-    """Decode an assignment. Raises InvalidArgument, for example if a newer master uses unknown fields."""
+def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assignment:
+    """Decode an assignment, and read those of its secrets that are among `secret_files`. Raises InvalidArgument, for
+    example if a newer master uses unknown fields."""
     try:
         spec = _decode_group(message.group)
         items = _decode_items(message.items) if message.items else ()
@@ -39,6 +43,9 @@ def assignment(message: pb.Assignment) -> Assignment:
         left=message.left,
         tentative=message.tentative,
         traceparents=dict(message.traceparents),
+        secrets=dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
+        if spec.secrets
+        else {},
     )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import marshal
 import os
 import signal
 import socket
@@ -109,12 +110,14 @@ class GuardianClient:
         limits: Limits,
         fds: Sequence[int],
         task: tuple[int, int] | None,
+        secrets: Mapping[str, str],
     ) -> None:
         """Start a command or a member.
 
         `directory`: working directory instead of `cwd`, if it exists on this machine. `fds`: stdout and stderr, and
         for a member its socket to this process. `task`: placement and index, if the exit code alone is the outcome of
-        the task, which the guardian can then report after a crash of this process."""
+        the task, which the guardian can then report after a crash of this process. `secrets`: further variables,
+        which the guardian passes on unread, because its memory becomes that of later worker processes."""
         message: Message = {
             "op": "command",
             "token": token,
@@ -124,7 +127,14 @@ class GuardianClient:
             "directory": directory,
             "limits": asdict(limits),
         }
-        self._send(message if task is None else message | {"task": task}, fds)
+        if task is not None:
+            message["task"] = task
+        if not secrets:
+            self._send(message, fds)
+            return
+        with open(os.memfd_create("tiflow-secrets", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+            file.write(marshal.dumps(dict(secrets)))
+            self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
 
     def signal(self, token: str, signum: int) -> None:
         """Signal a child's process group, if it still exists."""

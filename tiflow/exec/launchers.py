@@ -18,7 +18,7 @@ READY_MAX = 2
 COMMANDS_MIN = 4  #: commands in a row, less than IDLE_S_MAX apart, after which there are launchers
 IDLE_S_MAX = 1.0
 ORDER_BYTES_MAX = 32 << 10  #: a larger command gets a new process, because sending it could block
-_FDS_MAX = 3
+_FDS_MAX = 4
 
 
 class Launcher(NamedTuple):

@@ -6,6 +6,8 @@
     logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
     work/…                                               working directories of running attempts
+    tokens/…                                             see `task_tokens`
+    tls/…                                                see `joining`
     attempts.db                                          see `attempts`
     journal                                              see `journal`
 

@@ -36,6 +36,7 @@ from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
 
 if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
+    from tiflow.exec.gate import Gate
     from tiflow.exec.joining import Enrollment
     from tiflow.exec.runner import Runner
     from tiflow.exec.session import Session
@@ -43,8 +44,10 @@ if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
     from tiflow.rpc.tls import Tls
 
 LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets to kill its children
-FILES_PER_SLOT = 12  #: sockets and pipes of three worker processes, one of which writes logs; a command needs fewer
-FILES_PER_BLOCKED = 4  #: files of a task that waits for other jobs: one worker process or command
+FILES_PER_SLOT = (
+    15  #: sockets, pipes and tokens of three worker processes, one of which writes logs; a command needs fewer
+)
+FILES_PER_BLOCKED = 5  #: files of a task that waits for other jobs: one worker process or command
 OTHER_FILES = 100  #: connections, and results and logs that are read
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports at a shutdown
@@ -183,14 +186,18 @@ async def _serve(
     tls: "Tls | None",
     enrollment: "Enrollment | None",
 ) -> None:
+    from tiflow.exec.gate import Gate
     from tiflow.exec.journal import Journal
     from tiflow.exec.masters import Masters
     from tiflow.exec.members import Members
     from tiflow.exec.runner import Runner, now
     from tiflow.exec.session import Identity, Session
+    from tiflow.exec.task_tokens import TaskTokens
     from tiflow.framework import types
+    from tiflow.rpc.callers import Connections
     from tiflow.rpc.channels import Channels
     from tiflow.rpc.local import LocalKey
+    from tiflow.security.signed import KEY_BYTES
     from tiflow.spec.python import versions
 
     found = capacity.detect()
@@ -202,7 +209,11 @@ async def _serve(
     credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name))
     channels = Channels(credentials)
     members = Members(settings.keeper, config.job_types, Masters(channels, config.join), channels)
-    runner = Runner(agent, guardian, journal, settings, members)
+    key = os.urandom(KEY_BYTES)  # only now: tasks are forks of the guardian, and must not have it in their memory
+    connections = Connections(credentials, (config.addr, config.advertise_addr))
+    gate = Gate(uid, key, connections, is_insecure=config.security.insecure)
+    tokens = TaskTokens(f"{data_dir}/tokens", key, tls.ca_path if tls else "")
+    runner = Runner(agent, guardian, journal, settings, members, tokens)
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox_kind != sandbox.NONE)
     )
@@ -213,7 +224,7 @@ async def _serve(
     loop.set_exception_handler(_exit_on_bug)
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
-    async with _served(config, uid, data_dir, runner, tls), contextlib.AsyncExitStack() as stack:
+    async with _served(config, uid, data_dir, runner, tls, gate), contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
             name=config.name,
@@ -224,7 +235,9 @@ async def _serve(
             version=__version__,
             location=location(data_dir),
         )
-        session = Session(executor, config.join, runner, journal, SystemRandom(), credentials)
+        session = Session(
+            executor, config.join, runner, journal, SystemRandom(), credentials, gate, config.secrets.files
+        )
         log.info(
             "executor_started",
             name=executor.name,
@@ -354,12 +367,13 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
 
 @contextlib.asynccontextmanager
 async def _served(
-    config: ExecutorConfig, uid: str, data_dir: str, runner: "Runner", tls: "Tls | None"
+    config: ExecutorConfig, uid: str, data_dir: str, runner: "Runner", tls: "Tls | None", gate: "Gate"
 ) -> AsyncIterator[None]:
     """Serve results and logs at `config.addr`."""
     import grpc.aio
 
     from tiflow.exec.server import Server
+    from tiflow.rpc.callers import GuardedServer
     from tiflow.rpc.channel import SERVER_OPTIONS
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
     from tiflow.rpc.tls import add_port
@@ -368,7 +382,7 @@ async def _served(
     service = Server(
         uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output, runner.ended_attempts
     )
-    add_ExecutorServicer_to_server(service, server)
+    add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
     host = parse_address(config.advertise_addr or config.addr, "advertise-addr")[0]
     if not add_port(server, config.addr, tls, host):
         raise FailedPrecondition(

@@ -9,14 +9,14 @@ import asyncio
 import signal
 import socket
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.errors import InvalidArgument, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec import member_protocol
 from tiflow.exec.actions import Run
 from tiflow.exec.command_slot import CommandSlot
@@ -43,12 +43,12 @@ from tiflow.framework.types import preset_entries
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
+from tiflow.rpc.executor_reads import TICKET, address_of
 from tiflow.rpc.status import from_rpc_error
-from tiflow.spec.model import MASTER_GROUP, TASKS_PER_JOB_MAX, Framework
+from tiflow.spec.model import TASKS_PER_JOB_MAX, Framework
 
 DELIVER_S = 30.0  #: time that another member gets to handle messages or a request
 KEYS_PAGE = 1_000
-ADDRESSES_MAX = 10_000
 TABLES_MAX = 1_000  #: worker tables, for job masters that were placed here and have not started
 
 Key: TypeAlias = tuple[int, str, int]  #: job uid, group, index
@@ -69,6 +69,7 @@ class MemberSlot(CommandSlot):
         self.serving: asyncio.Task[None] | None = None
         self.watching: asyncio.Task[None] | None = None
         self.liveness = Liveness()
+        self.routes: dict[Key, tuple[str, bytes]] = {}  #: to other members: address of the executor, and ticket
 
     @property
     def key(self) -> Key:
@@ -122,7 +123,6 @@ class Members:
         self._tables: dict[int, dict[str, WorkerRow]] = {}  #: placement of a job master → its workers, by name
         self._partial: dict[int, set[str]] = {}  #: placements whose table arrives in parts → the names so far
         self._waiting: dict[int, asyncio.Future[None]] = {}  #: placements of job masters that wait for their table
-        self._addresses: dict[Key, str] = {}  #: last known addresses of the executors of other members
         self._reports: dict[tuple[int, int], _Reported] = {}  #: (placement, index) → last report of a running member
         self._unsent: dict[tuple[int, int], _Reported] = {}
 
@@ -346,45 +346,38 @@ class Members:
         if key in self._here:
             await self.deliver(request)
             return
-        address = await self._find_address(slot, key)
-        await self._ask(key, self._channels.executor(address).Deliver(request, timeout=DELIVER_S))
+        await self._ask(slot, key, "Deliver", request)
 
     async def _call(self, slot: MemberSlot, to: str, request: Request) -> Response:
         key = _key(slot, to)
         asking = ask_request(key[0], to, request)
-        if key in self._here:
-            return response_of(await self.ask(asking))
-        address = await self._find_address(slot, key)
         return response_of(
-            await self._ask(key, self._channels.executor(address).AskMember(asking, timeout=DELIVER_S))
+            await (self.ask(asking) if key in self._here else self._ask(slot, key, "AskMember", asking))
         )
 
-    async def _ask(self, key: Key, call: Awaitable[Any]) -> Any:
+    async def _ask(self, slot: MemberSlot, key: Key, method: str, request: Any) -> Any:
+        """Call the executor of another member."""
+        is_known = key in slot.routes
+        address, ticket = slot.routes[key] = slot.routes.get(key) or await self._find(slot, key)
         try:
-            return await call
+            call = getattr(self._channels.executor(address), method)
+            return await call(request, timeout=DELIVER_S, metadata=((TICKET, ticket),))
         except grpc.RpcError as failure:
             error = from_rpc_error(failure, write=True)
-        self._addresses.pop(key, None)  # the member may have moved
-        raise Unavailable(str(error)) if isinstance(error, NotFound) else error
+        slot.routes.pop(key, None)  # the member may have moved, or the ticket has ended
+        if is_known and isinstance(error, Unauthenticated):
+            return await self._ask(slot, key, method, request)
+        raise Unavailable(str(error)) if isinstance(error, NotFound | Unauthenticated) else error
 
-    async def _find_address(self, slot: MemberSlot, key: Key) -> str:
-        """Return the address of a member's executor. Raises NotFound if the member has ended or does not exist,
-        Unavailable if it is waiting for an executor."""
-        if (address := self._addresses.get(key)) is not None:
-            return address
+    async def _find(self, slot: MemberSlot, key: Key) -> tuple[str, bytes]:
+        """Return the address of a member's executor, and a ticket. Raises NotFound if the member has ended or does
+        not exist, Unavailable if it is waiting for an executor."""
         _, group, index = key
-        member = f"worker {group}" if group != MASTER_GROUP else "the job master"
-        request = api.ListTasks(id=slot.run.assignment.job_id, group=group, start=index, limit=1)
-        tasks = await self.masters.call(request)
-        task = tasks[0] if tasks else None
-        if task is None or task.state in ("succeeded", "failed", "canceled", "skipped"):
-            raise NotFound(f"{member} has ended" if task else f"{member} not found")
-        if not task.address:
-            raise Unavailable(f"{member} is {task.state}: it has no executor")
-        if len(self._addresses) >= ADDRESSES_MAX:
-            self._addresses.clear()
-        self._addresses[key] = task.address
-        return task.address
+        try:
+            return await self.masters.call(api.FindMember(_holder(slot), group, index))
+        except FailedPrecondition:  # the leader has an older release
+            tasks = await self.masters.call(api.ListTasks(slot.run.assignment.job_id, group, index, 1))
+            return address_of(group, tasks), b""
 
     # ---- requests of other executors and of masters to members here
 

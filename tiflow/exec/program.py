@@ -8,6 +8,7 @@ Standard library only: the guardian imports this.
 
 import contextlib
 import errno
+import marshal
 import os
 import signal
 from typing import Never
@@ -32,7 +33,7 @@ def become(order: Message, fds: list[int], usual_files: int, user: TaskUser | No
     """Replace this process by the program of a message of `GuardianClient.start_command`.
 
     Args:
-        fds: Descriptors of stdout and stderr, and for a member of its socket to the agent.
+        fds: Descriptors of stdout and stderr, for a member of its socket to the agent, and of its secrets.
         usual_files: The soft limit on open files, unless `order` has a limit.
         user: If given, the program runs as this user.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
@@ -45,6 +46,9 @@ def become(order: Message, fds: list[int], usual_files: int, user: TaskUser | No
         for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[:2])):
             os.dup2(fd, number)
         env = order["env"]
+        if "has_secrets" in order:
+            *fds, secrets = fds
+            env |= marshal.loads(os.pread(secrets, os.fstat(secrets).st_size, 0))
         if len(fds) > 2:
             os.set_inheritable(fds[2], True)
             env |= {MEMBER_FD_VARIABLE: str(fds[2])}

@@ -23,6 +23,7 @@ from tiflow.exec.members import Members, MemberSlot
 from tiflow.exec.outbox import Used
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.results import ResultTooLarge
+from tiflow.exec.task_tokens import TaskTokens
 from tiflow.exec.verdicts import describe_end
 from tiflow.exec.worker import Damaged, Settings
 from tiflow.exec.worker_resources import remove
@@ -49,7 +50,9 @@ class Runner:
         journal: Journal,
         settings: Settings,
         members: Members,
+        tokens: TaskTokens,
     ) -> None:
+        self._task_tokens = tokens
         self.agent = agent
         self.members = members
         self.settings = settings  #: work_dir is the directory of all slots
@@ -63,7 +66,7 @@ class Runner:
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
         self._oom_kills = capacity.oom_kills()
         self._workers = Workers(
-            guardian, settings, self.recent_output, agent.slots, self._collect_results, self._release_child
+            guardian, settings, self.recent_output, tokens, agent.slots, self._collect_results, self._release_child
         )
         self._without_workers = True  #: whether none was forked since the start, or since all were killed
         self._commands: dict[int, CommandSlot] = {}  #: by slot
@@ -217,6 +220,7 @@ class Runner:
         assignment = run.assignment
         return {
             **self.cluster,
+            **self._task_tokens.variables,
             "TIFLOW_JOB_ID": assignment.job_id,
             "TIFLOW_JOB_UID": str(assignment.job_uid),
             "TIFLOW_GROUP": assignment.group,
@@ -242,7 +246,9 @@ class Runner:
     def _start_command(self, command: CommandSlot, argv: list[str], env: dict[str, str], cwd: str) -> None:
         run, assignment = command.run, command.run.assignment
         self._commands[run.slot] = command
-        env = self.settings.env | self._variables(run) | env
+        command.token_file = self._task_tokens.new_file()
+        command.token_file.write(run)
+        env = self.settings.env | self._variables(run) | {"TIFLOW_TOKEN_FILE": command.token_file.path} | env
         if run.start in assignment.traceparents:
             env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
         # an item may be a relative path
@@ -261,6 +267,7 @@ class Runner:
             assignment.spec.limits,
             command.child_fds,
             task,
+            assignment.secrets,
         )
         command.close_child_fds()
 
@@ -453,7 +460,9 @@ class Runner:
         del self._commands[slot]
         error, exit_code = self._outcome(message)
         last = member.end or member_protocol.End(error=error or "the process exited without reporting a result")
-        error = last.error or ("stopped" if last.result is None else "")
+        error = member.run.assignment.mask().text(last.error)[:ERROR_CHARS_MAX] or (
+            "stopped" if last.result is None else ""
+        )
         if member.end is None:
             member.note(f"tiflow: {last.error}")
         member.close()

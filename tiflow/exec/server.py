@@ -19,7 +19,6 @@ from tiflow.exec.recent_output import RecentOutput
 from tiflow.log import recent_lines
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import EXPECTED_UID
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.spec.items import items_encode
 from tiflow.spec.rules import check_id
@@ -71,7 +70,6 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, error)
 
     async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
-        await self._check_uid(context)
         try:
             return pb.Chunk(data=await self._attempts.read(request))
         except TiflowError as error:
@@ -89,7 +87,6 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, error)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
-        await self._check_uid(context)
         try:
             group = request.group
             check_id("group", group)  # it becomes part of a path
@@ -112,7 +109,6 @@ class Server(ExecutorServicer):  # type: ignore[misc]
                 yield pb.Chunk(data=data)
 
     async def FetchStored(self, request: pb.StoredRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
-        await self._check_uid(context)
         try:
             data = await asyncio.get_running_loop().run_in_executor(self._store_reader, self._stored, request)
         except TiflowError as error:
@@ -124,18 +120,15 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         return pb.IdentifyReply(uid=self._uid)
 
     async def OwnLog(self, request: pb.OwnLogRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
-        await self._check_uid(context)
         yield pb.Chunk(data=recent_lines())
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
-        await self._check_uid(context)
         found = outputs.kept(self._data_dir, request.job_uid)
         take = task_user.file_access()(lambda: list(islice(found, FILES_PER_MESSAGE)))
         while files := await asyncio.to_thread(take):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
-        await self._check_uid(context)
         try:
             group = request.group
             check_id("group", group)  # it becomes part of a path
@@ -162,15 +155,10 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await asyncio.sleep(FOLLOW_S)
 
     async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
-        await self._check_uid(context)
         async for piece in self._recent.read(request.job_uid, request.position, follow=request.follow):
             yield pb.OutputPiece(
                 group=piece.group, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
             )
-
-    async def _check_uid(self, context: _Context) -> None:
-        if dict(context.invocation_metadata()).get(EXPECTED_UID) not in (None, self._uid.encode()):
-            await status.abort(context, Unavailable("the address leads to another executor; check advertise-addr"))
 
     def _stored(self, request: pb.StoredRequest) -> bytes:
         """Read a result from the shared store. Because of the digest, a symbolic link reveals no other file."""

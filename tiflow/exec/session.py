@@ -24,6 +24,7 @@ from tiflow.clock import SystemClock, proven_offset_ms
 from tiflow.eventloop import Wakeup
 from tiflow.exec import convert, journal, reporter
 from tiflow.exec.agent import LARGE_BACKLOG, Agent
+from tiflow.exec.gate import Gate
 from tiflow.exec.journal import Journal
 from tiflow.exec.pace import Pace
 from tiflow.exec.runner import Runner, now
@@ -115,7 +116,11 @@ class Session:
         kept: Journal,
         rng: Random,
         credentials: Credentials,
+        gate: Gate,
+        secret_files: tuple[str, ...] = (),
     ) -> None:
+        self._gate = gate
+        self._secret_files = secret_files
         self._identity = identity
         self._journal = kept
         self._old_journal = journal.read(kept.path)  #: of a previous incarnation whose end was not reported
@@ -319,6 +324,7 @@ class Session:
             draining=self._agent.draining,
             location=identity.location,
             reads_more=True,
+            key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
         )
 
@@ -326,6 +332,7 @@ class Session:
         """Return the message that ends the incarnation if this process dies."""
         hello = self._hello()
         hello.ClearField("held")
+        hello.ClearField("key")  # this message is written to the disk
         hello.gone = True
         return hello
 
@@ -358,6 +365,7 @@ class Session:
         self._cluster_id = welcome.cluster_id
         self._incarnation = welcome.incarnation
         self._pace = Pace.of(welcome)
+        self._gate.take_access(welcome.access)
         # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
@@ -486,6 +494,9 @@ class Session:
                     self._runner.do(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
                     self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
+                    self._gate.take_time(message.lease_grant.wall_ms)
+            case "access":
+                self._gate.take_access(message.access)
             case "assignments":
                 self._check_term(message.assignments.term)
                 self._assign(message.assignments.assignments)
@@ -533,10 +544,10 @@ class Session:
         assignments = []
         for message in messages:
             try:
-                assignments.append(convert.assignment(message))
+                assignments.append(convert.assignment(message, self._secret_files))
             except errors.InvalidArgument as error:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
-                text = f"the executor cannot decode this assignment: {error}"
+                text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
         self._runner.do(self._agent.assign(assignments, now()))
 

@@ -110,6 +110,12 @@ def file_access() -> Iterator[None]:
         _libc.setfsgid(gid)
 
 
+def give(fd: int) -> None:
+    """Make the user of tasks the owner of an open file. Raises OSError."""
+    if _user is not None:
+        os.fchown(fd, _user.uid, _user.gid)
+
+
 @file_access()
 def can_read(path: str) -> bool:
     try:

@@ -23,7 +23,9 @@ from tiflow.exec.actions import Assignment, Run
 from tiflow.exec.command_slot import discard
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.last_line import LastLine
+from tiflow.exec.mask import Mask
 from tiflow.exec.recent_output import RecentOutput
+from tiflow.exec.task_tokens import TaskTokens, TokenFile
 from tiflow.exec.worker import Settings
 from tiflow.spec.model import Call, Limits, Python
 
@@ -34,8 +36,8 @@ WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can 
 FIXED_SIZE = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL  #: seals of the shared memory
 IDLE_S_MAX = 600.0  #: idle time after which a process is killed, in case the leader's `Ended` message was lost
 
-#: job uid, sys.path, limits, directory: only tasks with the same key share a worker process
-Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str]
+#: job uid, sys.path, limits, directory, secrets: only tasks with the same key share a worker process
+Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str]]
 
 _encode = msgpack.Encoder().encode
 
@@ -44,8 +46,15 @@ class WorkerProcess:
     """The agent's end of a worker process: the socket, the shared memory, and the pipes of the tasks' output."""
 
     def __init__(
-        self, token: str, settings: Settings, recent: RecentOutput, on_ends: Callable[["WorkerProcess"], None]
+        self,
+        token: str,
+        settings: Settings,
+        recent: RecentOutput,
+        token_file: TokenFile,
+        on_ends: Callable[["WorkerProcess"], None],
     ) -> None:
+        self._token_file = token_file
+        self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self._recent = recent
         self.work_dir = settings.work_dir
@@ -95,6 +104,9 @@ class WorkerProcess:
         self.run = run
         self._read = self._ends = 0
         assignment = run.assignment
+        self._token_file.write(run)
+        if assignment.secrets and not self._masks:
+            self._masks = {stream: assignment.mask() for stream in streams.NAMES}
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
@@ -107,7 +119,7 @@ class WorkerProcess:
                 run.stop,
                 assignment.attempt,
                 run.items,
-                variables,
+                variables | assignment.secrets | {"TIFLOW_TOKEN_FILE": self._token_file.path},
                 assignment.traceparents,
             )
         )
@@ -168,6 +180,8 @@ class WorkerProcess:
         except worker.Damaged:
             self._damaged = True
             raise
+        if ends and self._logged_index < self.run.start + self._ends + len(ends):
+            self._flush_masks()
         self._read = filled
         self._ends += len(ends)
         return ends
@@ -192,11 +206,21 @@ class WorkerProcess:
     def _write(self, stream: str, data: bytes) -> None:
         position = self.position()
         if self.run is None or position is None or not self.run.start <= position[0] < self.run.stop:
+            data = self._masks[stream].feed(data, is_last=True) if self._masks else data
             logs.write_worker_log(self._data_dir, data, self._log_bytes_max)
             return
         if position[0] != self._logged_index:
             self._close_logs()
             self._logged_index, self._last_line = position[0], LastLine()
+        self._log(stream, self._masks[stream].feed(data) if self._masks else data)
+
+    def _flush_masks(self) -> None:
+        for stream, mask in self._masks.items():
+            self._log(stream, mask.flush())
+
+    def _log(self, stream: str, data: bytes) -> None:
+        if self.run is None or not data:
+            return
         if stream == "stderr":
             self._last_line.write(data)
         if stream not in self._logs:
@@ -210,9 +234,11 @@ class WorkerProcess:
 
     def last_line(self, index: int | None) -> str:
         """Return the last line of stderr of the current task."""
+        self._flush_masks()
         return self._last_line.text() if index == self._logged_index else ""
 
     def _close_logs(self) -> None:
+        self._flush_masks()
         for log in self._logs.values():
             log.close()
         self._logs.clear()
@@ -254,6 +280,7 @@ class WorkerProcess:
         if self._sending is not None:
             self._sending.cancel()
         self.sock.close()
+        self._token_file.close()
         self._words.release()
         self._memory.close()
 
@@ -279,12 +306,14 @@ class Workers:
         guardian: GuardianClient,
         settings: Settings,
         recent: RecentOutput,
+        tokens: TaskTokens,
         slots: int,
         on_ends: Callable[[int], None],
         on_done: Callable[[str], None],
     ) -> None:
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._guardian = guardian
+        self._tokens = tokens
         self._recent = recent
         self._settings = settings  #: work_dir is the parent of the processes' directories
         self._slots = slots
@@ -341,7 +370,9 @@ class Workers:
     def _fork(self) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
-        process = WorkerProcess(token, self._settings.of(token), self._recent, self._on_notification)
+        process = WorkerProcess(
+            token, self._settings.of(token), self._recent, self._tokens.new_file(), self._on_notification
+        )
         self._guardian.start_worker(token, process.child_fds)
         process.close_child_fds()
         return process
@@ -425,4 +456,4 @@ class Workers:
 def _key(assignment: Assignment) -> Key:
     work = assignment.spec.work
     assert type(work) is Python or type(work) is Call
-    return assignment.job_uid, work.path, assignment.spec.limits, assignment.spec.directory
+    return assignment.job_uid, work.path, assignment.spec.limits, assignment.spec.directory, assignment.secrets

@@ -30,8 +30,12 @@ class Faults:
 
     async def fail_tasks(self, placement: Placement, error: Exception) -> None:
         """Report tasks as failed that cannot be sent to their executor."""
-        log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)
-        event = TaskEvent(placement.id, placement.start, placement.stop, "failed", error=_text(error), final=True)
+        if isinstance(error, TiflowError):
+            text = str(error)[:ERROR_CHARS_MAX]
+        else:
+            log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)
+            text = _text(error)
+        event = TaskEvent(placement.id, placement.start, placement.stop, "failed", error=text, final=True)
         with suppress(TiflowError):  # a later leader or session assigns them again
             await self._proposer.propose_internal(TaskEvents(placement.executor, placement.incarnation, (event,)))
 

@@ -32,7 +32,7 @@ from tiflow.master.hold import HoldTimer
 from tiflow.master.items import ItemReader
 from tiflow.master.leases import Leases
 from tiflow.master.members import MemberTracker
-from tiflow.master.orders import Orders, interruption
+from tiflow.master.orders import Orders, Reveal, interruption
 from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
@@ -62,6 +62,8 @@ from tiflow.sched.executors import copy_error
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Executor
 from tiflow.sched.state import State
+from tiflow.security.principal import Caller
+from tiflow.security.signed import KEY_BYTES
 
 WAIT_MIN_S = 0.005
 NO_SPACE_PAUSE_S = 1.0
@@ -101,6 +103,8 @@ class Leader:
         paused: Callable[[], bool] = lambda: False,
         trusts_clock: Callable[[], bool] = lambda: True,
         traces: Traces | None = None,
+        is_auth_required: Callable[[], bool] = lambda: False,
+        reveal: Reveal = lambda job, names, caller: {},
     ) -> None:
         self.term = term
         self.traces = traces
@@ -127,7 +131,9 @@ class Leader:
         self._grants: list[tuple[Session, pb.LeaseGrant]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn, traces)
+        self.orders = Orders(
+            term, machine, self.sessions, self._faults, self._spawn, traces, is_auth_required, reveal
+        )
         self.placing = Placing(
             machine, proposer, self.sessions, self.orders, self._faults, self._is_placement_paused, self._spawn
         )
@@ -173,6 +179,7 @@ class Leader:
                 log.warning("scheduling_paused", reason=str(error))
                 await self.placing.revoke()  # cancel and drain still work
                 self.orders.send_ended_jobs()
+                self.orders.send_access()
                 await asyncio.sleep(NO_SPACE_PAUSE_S)
 
     async def _schedule(self) -> None:
@@ -196,6 +203,7 @@ class Leader:
             await self._set_limits(state)
             await self._mark_state(loop.time())
             self.orders.send_ended_jobs()
+            self.orders.send_access()
             self.placing.times.prune(state)
             if await self.placing.place(now_ms):
                 await asyncio.sleep(0)
@@ -300,12 +308,8 @@ class Leader:
 
     # ---- sessions
 
-    async def open_session(self, hello: pb.Hello, caller: str = "", relay: str = "") -> Session:
+    async def open_session(self, hello: pb.Hello, caller: Caller) -> Session:
         """Admit an executor: register it or resume its incarnation, and queue all messages that it needs.
-
-        Args:
-            caller: Identity of the executor; see `rpc.callers`.
-            relay: Name of the master that relays the session; "": none.
 
         Raises:
             Rejected: The executor is not admitted, for example because its name is taken.
@@ -334,10 +338,11 @@ class Leader:
         if (old := self.sessions.pop(hello.uid, None)) is not None:
             old.close()
         session = Session(executor.uid, executor.incarnation, self.term, executor.name, self._turns)
-        session.draining, session.relay, session.merges = hello.draining, relay, hello.reads_more
+        session.draining, session.relay, session.merges = hello.draining, caller.forwarded, hello.reads_more
+        session.caller, session.key = caller, hello.key[:KEY_BYTES]
         self.sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
-        origin = {"caller": caller} | ({"relay": relay} if relay else {})
+        origin = {"caller": caller.name} | ({"relay": session.relay} if session.relay else {})
         log.info(
             "session_opened", executor=executor.name, incarnation=executor.incarnation, held=len(hello.held), **origin
         )
@@ -420,6 +425,7 @@ class Leader:
                     keepalive_ms=int(self._keepalive_s * 1_000),
                     stretch_ms=self._stretch_ms,
                     masters=self._masters,
+                    access=self.orders.access(),
                     unknown=sorted(held - {p.id for p in placements}),
                 )
             )

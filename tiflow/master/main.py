@@ -19,13 +19,17 @@ from tiflow.clock import SystemClock
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
-from tiflow.master.access.audit import Audit
+from tiflow.master.access.audit import Audit, AuditService
+from tiflow.master.access.audit_files import AuditFiles
 from tiflow.master.access.authentication import Authenticator
 from tiflow.master.access.gate import Gate
 from tiflow.master.access.identity import Identity
 from tiflow.master.access.joining import JoinService
 from tiflow.master.access.limits import Limits
+from tiflow.master.access.secret_keys import SecretKeys
+from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
+from tiflow.master.access.tickets import TicketService
 from tiflow.master.archive import Archive
 from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
@@ -122,15 +126,19 @@ class _Master:
         self.raft: RaftNode = RaftNode(raft_config, self.machine, security=self.credentials, external=self.copy)
         self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
+        audit_files = AuditFiles(Path(config.data_dir, "audit"), config.name, config.audit)
+        self.audit = Audit(config.name, audit_files, lambda: (self.clock.own.now_ms(), self.machine.state.revision))
         self.gate = Gate(
             Connections(self.credentials, (config.addr, config.advertise_addr)),
             Authenticator(self.identity, self.machine, self.clock.now_ms),
-            Audit(),
+            self.audit,
             self.tls,
             [member.address for member in self.members],
         )
         self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
+        keys = SecretKeys(Path(config.data_dir, "secret-keys"), others, self.channels)
+        self.secrets = SecretService(self.service, self.proposer, keys, self.audit)
         self.feed = Feed(self.machine, self.service.archived, self._feed_status)
         self.monitoring = Monitoring(
             self.raft,
@@ -178,6 +186,8 @@ class _Master:
             _check_port_free(self.config.addr, "--addr")
             await self.raft.check_address()
             server = self._grpc()
+            auditing = asyncio.create_task(self.audit.run())
+            stack.push_async_callback(_cancel, auditing)  # after the servers have stopped
             await self.raft.start()
             stack.push_async_callback(self.raft.stop)
             self.upgrade_timer.update()
@@ -194,7 +204,7 @@ class _Master:
             background += (
                 asyncio.create_task(work(self.api)) for work in (self.access.watch_callers, self.access.keep_files)
             )
-            background.append(asyncio.create_task(self.raft.watch_address()))
+            background += map(asyncio.create_task, (self.raft.watch_address(), self.secrets.run()))
             background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
             log.info(
@@ -206,7 +216,7 @@ class _Master:
                 single=len(self.members) == 1,
             )
             stopped = asyncio.create_task(stopping.wait())
-            critical: tuple[asyncio.Future[None], ...] = (*background, self.raft.fatal)
+            critical: tuple[asyncio.Future[None], ...] = (*background, auditing, self.raft.fatal)
             waiting: list[asyncio.Future[Any]] = [stopped, *critical]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             for future in critical:
@@ -252,6 +262,7 @@ class _Master:
                 self.service.restoring = True
                 await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
                 await self.storage.decide()
+                await self.secrets.fetch_keys()
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("leadership_ended", term=term, reason=str(error))
                 await asyncio.sleep(LEAD_RETRY_S)
@@ -277,6 +288,8 @@ class _Master:
             channels=self.channels,
             paused=lambda: self.comparison.undecided,
             trusts_clock=self.clock.is_trusted,
+            is_auth_required=lambda: self.gate.authenticator.is_required,
+            reveal=self.secrets.reveal,
             traces=self.export and Traces(self.config.traces.share, self.machine, self.proposer.wall_ms, self.export),
         )
         self.service.set_leader(leader, archive)
@@ -331,6 +344,7 @@ class _Master:
         self.access = AccessService(
             self.service, self.proposer, self.identity, gate.authenticator, cluster.ask_masters
         )
+        tickets = TicketService(self.service, gate.authenticator)
         api = self.api = Api(
             self.config.name,
             self.service,
@@ -338,6 +352,9 @@ class _Master:
             gate.audit,
             Limits(self.config.security.project_share),
             self.access,
+            tickets,
+            self.secrets,
+            AuditService(self.audit, self.config.advertise_addr, [one.address for one in others], self.channels),
             JoinService(
                 self.service,
                 self.proposer,
@@ -361,6 +378,7 @@ class _Master:
             self.storage,
         )
         api.subscribe = self.feed.subscribe
+        gate.authenticator.key_of = tickets.key_of
         gate.authenticator.ask_leader = lambda token: api.ask(Authenticate(token), api.own)
         server.add_generic_rpc_handlers((ClientServer(api, gate, self.monitoring.grpc),))
         guarded = GuardedServer(server, gate.admit)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 import structlog
 from msgspec import msgpack
@@ -22,6 +22,7 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.model import Deleted, Job, Placement, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.tasks import blocked_tasks
+from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP
 
@@ -29,6 +30,10 @@ DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
 #: maximum size of a message, unless one assignment is larger; gRPC's limit is 16 MiB
 ASSIGNMENTS_BYTES = 4 << 20
+
+#: returns the values of the secrets of a job, by variable, for an executor
+Reveal: TypeAlias = Callable[[Job, dict[str, str], Caller], dict[str, str]]
+_NOBODY = Caller(STRANGER)
 
 log = structlog.get_logger()
 
@@ -45,7 +50,12 @@ class Orders:
         faults: Faults,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         traces: Traces | None = None,
+        is_auth_required: Callable[[], bool] = lambda: False,
+        reveal: Reveal = lambda job, names, caller: {},
     ) -> None:
+        self._is_auth_required = is_auth_required
+        self._reveal = reveal
+        self._sent_access = is_auth_required(), machine.state.access.revoked_revision
         self._traces = traces
         self._term = term
         self._machine = machine
@@ -74,13 +84,28 @@ class Orders:
         for placement in placements:
             self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
             try:
-                assignments.append(assignment(self._machine.state, placement))
+                message = assignment(self._machine.state, placement, self._reveal, session.caller)
                 if self._traces:
-                    assignments[-1].traceparents.update(self._traces.assign(placement))
+                    message.traceparents.update(self._traces.assign(placement))
+                assignments.append(message)
             except Exception as error:  # noqa: BLE001  the error affects only this job
                 self._spawn(self._faults.fail_tasks(placement, error))
         for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):
             session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term, assignments=part)))
+
+    def access(self) -> pb.Access:
+        revision = self._machine.state.access.revoked_revision
+        return pb.Access(is_required=self._is_auth_required(), revoked_revision=revision)
+
+    def send_access(self) -> None:
+        """Tell executors of a revocation, which ends their tickets."""
+        if (now := (self._is_auth_required(), self._machine.state.access.revoked_revision)) != self._sent_access:
+            self._sent_access = now
+            self._spawn(self._send_access())
+
+    async def _send_access(self) -> None:
+        async for session in in_slices([one for one in self._sessions.values() if one.key]):
+            session.send(pb.LeaderMessage(access=self.access()))
 
     def send_ended_jobs(self) -> None:
         """Tell executors which jobs have ended, so that they end the worker processes of these jobs. An executor that
@@ -203,9 +228,13 @@ def interruption(job: Job, placement: Placement) -> str:
     return UPDATED if placement.id < job.outdated_below and placement.group == MASTER_GROUP else ""
 
 
-def assignment(state: State, placement: Placement) -> pb.Assignment:
-    group = state.groups[placement.uid, placement.group]
-    spec = group_spec(state.jobs[placement.job_id], group)
+def assignment(
+    state: State, placement: Placement, reveal: Reveal = lambda *_: {}, executor: Caller = _NOBODY
+) -> pb.Assignment:
+    job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
+    spec = group_spec(job, group)
+    if job.spec.framework:  # workers have the secrets of their job master
+        spec = replace(spec, secrets=job.spec.groups[0].secrets)
     full = (1 << (placement.stop - placement.start)) - 1
     message = pb.Assignment(
         placement=placement.id,
@@ -218,6 +247,9 @@ def assignment(state: State, placement: Placement) -> pb.Assignment:
     )
     if placement.attempt == 1 and is_small(spec):
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
+    if spec.secrets:
+        message.project = job.spec.project
+        message.secrets.update(reveal(job, spec.secrets, executor))
     if spec.items:
         message.items = items_slice(spec.items, placement.start, placement.stop)
     if placement.left != full:

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 
 import grpc
 
-from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.errors import Unavailable
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api, channel
 from tiflow.rpc.channels import Channels
-from tiflow.rpc.executor_reads import REPLIES, read_error
+from tiflow.rpc.executor_reads import read_error
 from tiflow.rpc.tls import Credentials
 from tiflow.security.principal import Caller
 
@@ -30,8 +30,6 @@ class ReadRelay:
 
     async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncIterator[bytes]:
         method = request.method
-        if method not in REPLIES:
-            raise InvalidArgument(f"method = {method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")
         executor = self._reader.state.executors.get(request.uid)
         if executor is None or not executor.alive:  # a follower may not know it yet
             executor = (await self._reader.read()).executors.get(request.uid)

@@ -22,7 +22,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.master.access.audit import Audit
-from tiflow.master.access.authorization import check_placed, check_projects
+from tiflow.master.access.authorization import check_placed, check_projects, check_relayed, subject_of
 from tiflow.master.access.limits import Allowance, Limits
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
 from tiflow.master.slices import next_turn
@@ -31,6 +31,7 @@ from tiflow.rpc.api import (
     METHODS,
     CreateSchedule,
     DeleteSchedule,
+    ReadExecutor,
     RenewClient,
     Request,
     check_request_size,
@@ -124,9 +125,12 @@ class Api:
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
         kind, principal, outcome = type(request), caller.principal, "CANCELLED"
-        right = rights.RIGHTS[kind.__name__]
+        right, reply = rights.RIGHTS[kind.__name__], None
+        about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
         try:
-            if principal.projects:
+            if type(request) is ReadExecutor:
+                await check_relayed(self._reader, principal, request)
+            elif principal.projects:
                 request, uid = await check_projects(
                     self._reader, principal, right, request, self.limits.project_share
                 )
@@ -140,8 +144,12 @@ class Api:
             outcome = error.code if isinstance(error, TiflowError) else Internal.code
             raise
         finally:
-            if not kind.reads or right.is_audited or outcome == PermissionDenied.code:
-                self._audit.record(principal, caller.peer, kind.__name__, outcome, request)
+            is_routine = principal.kind == MASTER and not right.role
+            if (about and not is_routine) or outcome == PermissionDenied.code:
+                subject, project = about or subject_of(self._reader.state, right, request)
+                project = getattr(reply, "project", project)  # the default is known only now
+                repeats = kind.reads or right.repeats
+                self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
 
     async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncGenerator[bytes, None]:
         """Yield the encoded answers of a streaming method. See `answer`."""

@@ -22,7 +22,6 @@ from tiflow.rpc import channel, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
-from tiflow.security.principal import EXECUTOR
 
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
@@ -119,10 +118,11 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         try:
             leader = self._service.leader
             check_hello(self._service.state, caller.principal, first.hello)
-            session = await leader.open_session(first.hello, caller.name, caller.forwarded)
-            session.is_proven = caller.principal.kind == EXECUTOR
+            session = await leader.open_session(first.hello, caller)
+            if not first.hello.incarnation:
+                self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", "OK", first.hello.name)
         except (Rejected, LeaseNotEnded) as error:
-            self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", error.code)
+            self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", error.code, first.hello.name)
             await context.write(pb.LeaderMessage(refused=pb.Refused(code=error.code, reason=str(error))))
             return
         except TiflowError as error:

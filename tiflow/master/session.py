@@ -10,6 +10,7 @@ from tiflow.master.turns import Turns
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Placement
 from tiflow.sched.tasks import runs
+from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
@@ -39,7 +40,8 @@ class Session:
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.relay = ""  #: name of the master that relays the session; "": none
-        self.is_proven = False  #: whether the executor has proven its name
+        self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
+        self.key = b""  #: see `security.signed`; older executors have none
         self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's

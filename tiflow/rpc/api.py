@@ -39,6 +39,7 @@ from tiflow.spec.views import (
     PoolInfo,
     ProjectInfo,
     ScheduleInfo,
+    SecretInfo,
     TaskInfo,
 )
 
@@ -570,7 +571,66 @@ class RequireAuth(Request[None], frozen=True):
     """Refuse callers without an identity, which an upgraded cluster accepts until then."""
 
 
+class AuditPart(Struct, frozen=True):
+    data: bytes  #: may end within a line
+    head: str | None = None  #: in the first part: the digest of the last line
+
+
+class ReadAudit(Request[AuditPart], frozen=True):
+    """Return the audit log of one master, from some time before `since_ms` on."""
+
+    reads = True
+    streams = True
+    anywhere = True
+    master: Text = ""  #: its address; "": the one that answers
+    since_ms: AtMs = 0
+
+
+class GetTicket(Request[bytes], frozen=True):
+    """Return a ticket for the results and logs of a job on one executor; b"" if the leader has no key of it."""
+
+    reads = True
+    uid: Count
+    executor: Text  #: its uid
+
+
+class FindMember(Request[tuple[str, bytes]], frozen=True):
+    """Return the address of the executor of a member, and a ticket with which `holder` can call it."""
+
+    reads = True
+    holder: Holder
+    group: Text
+    index: Count
+
+
+# ---- secrets of jobs
+
+
+class PutSecret(Request[SecretInfo], frozen=True):
+    name: Text  #: PROJECT/NAME
+    value: str
+
+
+class ListSecrets(Request[tuple[SecretInfo, ...]], frozen=True):
+    reads = True
+
+
+class DeleteSecret(Request[None], frozen=True):
+    name: Text
+
+
 # ---- only between masters
+
+
+class WriteSecretKey(Request[None], frozen=True):
+    anywhere = True
+    key: Digest
+
+
+class ReadSecretKey(Request[bytes | None], frozen=True):
+    reads = True
+    anywhere = True
+    id: Annotated[str, Meta(pattern="^[0-9a-f]{16}$", max_length=16)]
 
 
 class Authenticate(Request[Principal], frozen=True):

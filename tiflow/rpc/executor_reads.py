@@ -4,17 +4,18 @@ An address may lead to another process than expected, even to an executor of ano
 same uid. So each call names its executor, and others refuse it.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import grpc
 
-from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.views import ExecutorInfo, TaskInfo
 
-EXPECTED_UID = "tiflow-executor-bin"  #: key in the metadata of a call
+EXPECTED_UID, TICKET = "tiflow-executor-bin", "tiflow-ticket-bin"  #: keys in the metadata of a call
 #: the methods that masters relay, and the types of their replies. All are read-only
 REPLIES: dict[str, Any] = {
     "FetchResult": pb.Chunk,
@@ -28,10 +29,12 @@ STORE_READERS_MAX = 3  #: executors that are asked for a result in a shared stor
 GONE_NAMED_MAX = 3  #: number of gone executors that an error message lists
 
 
-def call_executor(channel: Any, uid: str, method: str, request: bytes, timeout_s: float | None = None) -> Any:
+def call_executor(
+    channel: Any, uid: str, method: str, request: bytes, timeout_s: float | None = None, ticket: bytes = b""
+) -> Any:
     """Return a gRPC call that yields encoded replies."""
     call = channel.unary_stream(f"/tiflow.v1.Executor/{method}", _registered_method=True)  # as generated stubs do
-    return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()),))
+    return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
 
 
 def read_error(failure: grpc.RpcError) -> TiflowError:
@@ -40,6 +43,16 @@ def read_error(failure: grpc.RpcError) -> TiflowError:
         return FailedPrecondition("the executor does not know this request; upgrade it, or check its advertise-addr")
     error = from_rpc_error(failure, write=False)
     return error if is_ours(failure) else Unavailable(str(error))
+
+
+def address_of(group: str, tasks: Sequence[TaskInfo]) -> str:
+    """Return the address of the executor of a member, which is the first task. Raises NotFound and Unavailable."""
+    member = f"worker {group}" if group != MASTER_GROUP else "the job master"
+    if not tasks or tasks[0].state in ("succeeded", "failed", "canceled", "skipped"):
+        raise NotFound(f"{member} has ended" if tasks else f"{member} not found")
+    if not tasks[0].address:
+        raise Unavailable(f"{member} is {tasks[0].state}: it has no executor")
+    return tasks[0].address
 
 
 def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:

@@ -8,16 +8,18 @@ from typing import Any
 
 import grpc
 
-from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import OPTIONS, MasterChannel
-from tiflow.rpc.executor_reads import REPLIES, call_executor, read_error
+from tiflow.rpc.executor_reads import REPLIES, TICKET, call_executor, read_error
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 
 PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
 PROBE_S_MAX = 5.0
 PROBE_AGAIN_S = 10.0
+TICKET_S = 1.0  #: time limit for getting a ticket; without one, a master relays
+TICKETS_MAX = 10_000
 #: gRPC keeps connecting to executors that can never be reached
 _DIRECT_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_reconnect_backoff_ms": 10_000}).items())
 #: a separate connection, so that a download does not delay the renewal of a pool's lease
@@ -32,13 +34,19 @@ class Canceled(Unavailable):
     """This process has ended the call."""
 
 
+class _TicketEnded(Unavailable):
+    pass
+
+
 class _Probe:
     """Asks in the background which executor is at an address."""
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: Any, ticket: bytes) -> None:
         self.began_s = time.monotonic()
         self._uid: str | None = None
-        self._reply = ExecutorStub(channel).Identify.future(pb.IdentifyRequest(), timeout=PROBE_S_MAX)
+        self._reply = ExecutorStub(channel).Identify.future(
+            pb.IdentifyRequest(), timeout=PROBE_S_MAX, metadata=((TICKET, ticket),)
+        )
 
     def finds(self, uid: str, within_s: float) -> bool:
         if self._uid is None:
@@ -53,10 +61,11 @@ class ExecutorRoutes:
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
         self._lock = threading.Lock()
-        self._listing = threading.Lock()
+        self._listing = threading.RLock()
         self._channels: dict[tuple[str, bool], Any] = {}  #: by (address, whether it is used for relaying)
         self._probes: dict[str, _Probe] = {}  #: by address
         self._uids: dict[str, str] = {}  #: by address, according to the masters
+        self._tickets: dict[tuple[str, int], bytes] = {}  #: by the uids of executor and job
         self._was_direct = True  #: whether the last executor was found; if not, the next probe is not awaited
         self._relay = ""  #: address of the master that has relayed last
 
@@ -77,7 +86,7 @@ class ExecutorRoutes:
             Unavailable: No route works.
         """
         uid, data = uid or self._uid_at(address), request.SerializeToString()
-        channels = self._channels
+        channels, job_uid = self._channels, getattr(request, "task", request).job_uid
 
         def through(master: str) -> Generator[Any, None, None]:
             if master:
@@ -88,7 +97,7 @@ class ExecutorRoutes:
                     metadata=self._masters.metadata(master),
                 )
             else:
-                call = call_executor(self._channel(address), uid, method, data, timeout_s)
+                call = call_executor(self._channel(address), uid, method, data, timeout_s, self._ticket(uid, job_uid))
             on_call(call)
             received = False
             try:
@@ -101,12 +110,15 @@ class ExecutorRoutes:
                     raise Canceled("the call was canceled") from None
                 if isinstance(error, Unavailable) and not master:
                     self._probes.pop(address, None)
+                if isinstance(error, Unauthenticated) and not master:
+                    self._tickets.pop((uid, job_uid), None)
+                    error = _TicketEnded(str(error))
                 raise Interrupted(f"reading from executor {address}: {error}") if received else error from None
             finally:
                 call.cancel()
 
         errors: list[TiflowError] = []
-        for master in self._routes(address, uid, errors):
+        for master in self._routes(address, uid, job_uid, errors):
             try:
                 yield from through(master)
                 self._uids[address] = uid
@@ -127,24 +139,38 @@ class ExecutorRoutes:
         for channel in channels:
             channel.close()
 
-    def _routes(self, address: str, uid: str, errors: list[TiflowError]) -> Generator[str, None, None]:
+    def _routes(self, address: str, uid: str, job_uid: int, errors: list[TiflowError]) -> Generator[str, None, None]:
         """Yield the masters to try, and "" for a direct call. The caller adds the error of each to `errors`."""
-        probe = self._probe(address, uid)
+        probe = self._probe(address, uid, job_uid)
         self._was_direct = direct = probe.finds(uid, PROBE_WAIT_S * self._was_direct)
         if direct:
             yield ""
+            if isinstance(errors[-1], _TicketEnded):
+                yield ""
         yield from dict.fromkeys((self._relay or self._masters.preferred, *self._masters.addresses))
         too_old = any(isinstance(error, FailedPrecondition) for error in errors)  # those masters cannot relay
         if not direct and (too_old or probe.finds(uid, PROBE_S_MAX)):
             yield ""
 
-    def _probe(self, address: str, uid: str) -> _Probe:
-        channel = self._channel(address)
-        with self._lock:
+    def _probe(self, address: str, uid: str, job_uid: int) -> _Probe:
+        with self._listing:
             probe = self._probes.get(address)
             if probe is None or (time.monotonic() > probe.began_s + PROBE_AGAIN_S and not probe.finds(uid, 0)):
-                probe = self._probes[address] = _Probe(channel)
+                self._tickets.pop((uid, job_uid), None)
+                probe = self._probes[address] = _Probe(self._channel(address), self._ticket(uid, job_uid))
             return probe
+
+    def _ticket(self, uid: str, job_uid: int) -> bytes:
+        """Return b"" if the leader is too old or does not answer. Raises Rejected."""
+        if ticket := self._tickets.get((uid, job_uid), b""):
+            return ticket
+        with self._listing, suppress(FailedPrecondition, Unavailable):
+            if len(self._tickets) >= TICKETS_MAX:
+                self._tickets = {}
+            request = api.GetTicket(job_uid, uid)
+            ticket = self._tickets.get((uid, job_uid)) or self._masters.call(request, timeout_s=TICKET_S)
+            self._tickets[uid, job_uid] = ticket
+        return ticket
 
     def _uid_at(self, address: str) -> str:
         with self._listing:  # the threads of a pool all ask at once

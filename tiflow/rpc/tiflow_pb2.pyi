@@ -49,7 +49,7 @@ class ExecutorMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "reads_more")
+    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "reads_more", "key")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -80,6 +80,7 @@ class Hello(_message.Message):
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     READS_MORE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     uid: str
     boot_id: str
     incarnation: int
@@ -96,7 +97,8 @@ class Hello(_message.Message):
     location: str
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     reads_more: bool
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: _Optional[bool] = ..., draining: _Optional[bool] = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: _Optional[bool] = ...) -> None: ...
+    key: bytes
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: _Optional[bool] = ..., draining: _Optional[bool] = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: _Optional[bool] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms")
@@ -204,7 +206,7 @@ class Sample(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class LeaderMessage(_message.Message):
-    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "members", "ended", "blocked", "more")
+    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "members", "ended", "blocked", "access", "more")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +219,7 @@ class LeaderMessage(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     assignments: Assignments
@@ -230,8 +233,9 @@ class LeaderMessage(_message.Message):
     members: Members
     ended: Ended
     blocked: Blocked
+    access: Access
     more: _containers.RepeatedCompositeFieldContainer[LeaderMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("job_uid", "whole", "members", "placement", "term", "more")
@@ -280,7 +284,7 @@ class Member(_message.Message):
     def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms")
+    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -291,6 +295,7 @@ class Welcome(_message.Message):
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FROM_FIELD_NUMBER: _ClassVar[int]
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     term: int
@@ -301,10 +306,19 @@ class Welcome(_message.Message):
     replaces: str
     relayed_from: str
     stretch_ms: int
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ...) -> None: ...
+    access: Access
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ...) -> None: ...
+
+class Access(_message.Message):
+    __slots__ = ("is_required", "revoked_revision")
+    IS_REQUIRED_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    is_required: bool
+    revoked_revision: int
+    def __init__(self, is_required: _Optional[bool] = ..., revoked_revision: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents")
+    __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project")
     class TraceparentsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -312,6 +326,13 @@ class Assignment(_message.Message):
         key: int
         value: str
         def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    class SecretsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     JOB_UID_FIELD_NUMBER: _ClassVar[int]
@@ -323,6 +344,8 @@ class Assignment(_message.Message):
     LEFT_FIELD_NUMBER: _ClassVar[int]
     TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENTS_FIELD_NUMBER: _ClassVar[int]
+    SECRETS_FIELD_NUMBER: _ClassVar[int]
+    PROJECT_FIELD_NUMBER: _ClassVar[int]
     placement: int
     job_id: str
     job_uid: int
@@ -334,7 +357,9 @@ class Assignment(_message.Message):
     left: bytes
     tentative: bool
     traceparents: _containers.ScalarMap[int, str]
-    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: _Optional[bool] = ..., traceparents: _Optional[_Mapping[int, str]] = ...) -> None: ...
+    secrets: _containers.ScalarMap[str, str]
+    project: str
+    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: _Optional[bool] = ..., traceparents: _Optional[_Mapping[int, str]] = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")

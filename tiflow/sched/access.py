@@ -1,11 +1,23 @@
-"""Handlers for tokens and revocations. Each replaces `State.access`, so that readers notice a change by identity."""
+"""Handlers for tokens, revocations and secrets. Each replaces `State.access`, so that readers notice a change."""
+
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, ResourceExhausted, Unauthenticated
-from tiflow.sched.commands import AddToken, RequireAuth, RevokeCertificates, RevokeToken, UseToken
+from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from tiflow.sched.commands import (
+    AddToken,
+    DeleteSecret,
+    PutSecret,
+    RequireAuth,
+    RevokeCertificates,
+    RevokeToken,
+    UseToken,
+)
 from tiflow.sched.draft import Draft
-from tiflow.sched.model import AccessToken
+from tiflow.sched.model import AccessToken, Secret
+from tiflow.sched.state import State
+from tiflow.spec.model import SECRET_FILE
 
 
 def add_token(draft: Draft, command: AddToken) -> AccessToken:
@@ -49,6 +61,40 @@ def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
 
 def require_auth(draft: Draft, _command: RequireAuth) -> None:
     draft.access = replace(draft.access, is_required=True, revoked_revision=draft.state.revision)
+
+
+def put_secret(draft: Draft, command: PutSecret) -> Secret:
+    limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
+    secrets = draft.access.secrets | {secret.name: secret}
+    if (
+        len(secrets) > limits.secrets_max
+        or sum(len(one.sealed) for one in secrets.values()) > limits.secrets_bytes_max
+    ):
+        raise ResourceExhausted(
+            f"at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes can exist; delete some"
+        )
+    draft.access = replace(draft.access, secrets=secrets)
+    return secret
+
+
+def delete_secret(draft: Draft, command: DeleteSecret) -> None:
+    if command.name not in draft.access.secrets:
+        raise NotFound(f"secret {command.name} not found; `tiflow secret list` lists the secrets")
+    others = {name: one for name, one in draft.access.secrets.items() if name != command.name}
+    draft.access = replace(draft.access, secrets=others)
+
+
+def secrets_of(state: State, project: str, sources: Iterable[str]) -> list[Secret]:
+    """Return the stored secrets that a job of this project names. Raises PermissionDenied and NotFound."""
+    names = [name for name in sources if not name.startswith(SECRET_FILE)]
+    for name in names:
+        if (owner := name.partition("/")[0]) != project:
+            raise PermissionDenied(
+                f'secret {name}: is only for jobs of the project {owner}, not of {project}; set project = "{owner}"'
+            )
+        if name not in state.access.secrets:
+            raise NotFound(f"secret {name} not found; an administrator stores it with `tiflow secret put {name}`")
+    return [state.access.secrets[name] for name in names]
 
 
 def _put(draft: Draft, token: AccessToken) -> AccessToken:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected
+from tiflow.sched.access import secrets_of
 from tiflow.sched.commands import (
     FORMAT,
     AddGroup,
@@ -22,6 +23,7 @@ from tiflow.sched.commands import (
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
+    DeleteSecret,
     DrainExecutor,
     ExpireExecutor,
     ExpireJob,
@@ -109,6 +111,7 @@ _ENDING = {
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
+    DeleteSecret,
     DrainExecutor,
     ExpireExecutor,
     ExpireJob,
@@ -122,9 +125,18 @@ _ENDING = {
 }
 
 
-def _submit_job(_state: State, command: SubmitJob) -> SubmitJob:
+def _submit_job(state: State, command: SubmitJob) -> SubmitJob:
     check_fields(command)
-    return replace(command, spec_bytes=_check_new(command.spec))
+    size = _check_new(command.spec)
+    _check_secrets(state, command.spec)
+    return replace(command, spec_bytes=size)
+
+
+def _check_secrets(state: State, spec: JobSpec) -> None:
+    """Report a wrong name at once. What counts is the same check when a task is assigned."""
+    for group in spec.groups:
+        if group.secrets:
+            secrets_of(state, spec.project, group.secrets.values())
 
 
 def _check_new(spec: JobSpec) -> int:
@@ -180,10 +192,11 @@ def _ask_once(state: State, command: AskOnce) -> AskOnce:
     return replace(command, command=admit(state, command.command))
 
 
-def _put_schedule(_state: State, command: PutSchedule) -> PutSchedule:
+def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
     check_job(replace(command.spec, id=command.name))
+    _check_secrets(state, command.spec)
     size = check_size(command.spec)
     if size > SCHEDULE_SPEC_BYTES_MAX:
         reason = (

@@ -26,6 +26,7 @@ from tiflow.sched.model import (
     PackedRows,
     ResultRow,
     Saved,
+    Secret,
     Story,
 )
 from tiflow.spec.model import CRON_CHARS_MAX, TIMEOUT_MS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Millis
@@ -534,6 +535,22 @@ class RevokeCertificates(Record, frozen=True, tag=50):
     join_tokens: tuple[str, ...] = ()  #: ids of those with which an executor could get another one
 
 
+class PutSecret(Record, frozen=True, tag=52):
+    """Create or replace a secret. Idempotent, apart from the time of the change."""
+
+    since: ClassVar[int] = 5
+
+    secret: Secret
+
+
+class DeleteSecret(Record, frozen=True, tag=53):
+    """Delete a secret. A repetition is rejected."""
+
+    since: ClassVar[int] = 5
+
+    name: str
+
+
 class RequireAuth(Record, frozen=True, tag=51):
     """Refuse callers without an identity, which a cluster of an older release accepts until then. Idempotent."""
 
@@ -547,6 +564,8 @@ AnyCommand: TypeAlias = (
     | UseToken
     | RevokeCertificates
     | RequireAuth
+    | PutSecret
+    | DeleteSecret
     | CancelJob
     | DeleteJob
     | RegisterExecutor

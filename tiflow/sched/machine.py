@@ -13,7 +13,15 @@ from typing import Any, TypeAlias
 from msgspec import MsgspecError, Struct
 
 from tiflow.errors import Internal, Rejected
-from tiflow.sched.access import add_token, require_auth, revoke_certificates, revoke_token, use_token
+from tiflow.sched.access import (
+    add_token,
+    delete_secret,
+    put_secret,
+    require_auth,
+    revoke_certificates,
+    revoke_token,
+    use_token,
+)
 from tiflow.sched.archive import add_archive_changes, delete_archived, import_jobs, set_storage
 from tiflow.sched.checkpoints import write_checkpoints
 from tiflow.sched.commands import (
@@ -30,6 +38,7 @@ from tiflow.sched.commands import (
     DeleteJob,
     DeleteProject,
     DeleteSchedule,
+    DeleteSecret,
     DrainExecutor,
     ExpireExecutor,
     ExpireJob,
@@ -41,6 +50,7 @@ from tiflow.sched.commands import (
     PlaceTasks,
     PruneJobs,
     PutSchedule,
+    PutSecret,
     RegisterExecutor,
     RequireAuth,
     RerunLost,
@@ -261,6 +271,8 @@ HANDLERS: dict[type, Handler] = {
     UseToken: use_token,
     RevokeCertificates: revoke_certificates,
     RequireAuth: require_auth,
+    PutSecret: put_secret,
+    DeleteSecret: delete_secret,
     SetLimits: _set_limits,
     MarkState: _mark_state,
     AddGroup: add_group,

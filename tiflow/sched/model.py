@@ -364,14 +364,25 @@ class AccessToken(Record, frozen=True):
     is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
 
 
+class Secret(Record, frozen=True):
+    """A secret of jobs. Its key is not a part of the state."""
+
+    name: str  #: PROJECT/NAME
+    key_id: str
+    sealed: bytes  #: the nonce, and the value in AES-256-GCM
+    by: str = ""
+    changed_at_ms: Millis = 0
+
+
 class Access(Record, frozen=True):
-    """What the masters need to authenticate callers."""
+    """What the masters need to authenticate callers, and the secrets of jobs."""
 
     tokens: tuple[AccessToken, ...] = ()
     #: certificates with this name are refused if they are not newer. NAME/ID: this token cannot join as NAME
     revoked_names: dict[str, Millis] = {}
     revoked_revision: int = 0  #: of the last command that took rights away
     is_required: bool = False  #: see `RequireAuth`
+    secrets: dict[str, Secret] = {}  #: by name
 
     def token(self, id: str) -> AccessToken | None:
         return next((one for one in self.tokens if one.id == id), None)

@@ -62,7 +62,7 @@ class Tables:
         format: Format that all masters support.
         limits: Current limits of the cluster.
         hold: The current hold; None: there is none.
-        access: Tokens and revocations.
+        access: Tokens, revocations and secrets.
         digest: Digest of all applied commands.
         marks: Digests at the revisions where the masters compare them, oldest first.
         revision: Number of applied commands.

@@ -25,6 +25,7 @@ class Right(Struct, frozen=True):
     role: str = ""  #: the lowest role of users and tasks; "": none
     also: tuple[str, ...] = ()  #: EXECUTOR, METRICS or JOIN
     is_audited: bool = False  #: whether the audit log has it although it only reads
+    repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
     submits: bool = False  #: whether it counts as a submission
     adds: bool = False  #: whether it adds to the share of a project in another way
     job: str = ""  #: id of a job that must be in the caller's projects
@@ -35,9 +36,10 @@ class Right(Struct, frozen=True):
 
 _MASTERS, _VIEW, _OPERATE, _ADMINISTER = Right(), Right(VIEWER), Right(OPERATOR), Right(ADMIN)
 _VIEW_JOB, _CHANGE_JOB = Right(VIEWER, job="id"), Right(SUBMITTER, job="id")
-_CHANGE_POOL, _CHANGE_SCHEDULE = Right(SUBMITTER, uid="uid"), Right(SUBMITTER, schedule="name")
-#: an executor may use these two only for an attempt that is placed on it now
-_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), job="holder.job_id", uid="holder.uid")
+_CHANGE_POOL, _CHANGE_SCHEDULE = Right(SUBMITTER, repeats=True, uid="uid"), Right(SUBMITTER, schedule="name")
+_READ_EXECUTOR, _CALL_MEMBER = Right(VIEWER, uid="job_uid"), Right(also=(EXECUTOR,), uid="job_uid")
+#: an executor may use these two, and FindMember, only for an attempt that is placed on it now
+_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), repeats=True, job="holder.job_id", uid="holder.uid")
 _WORKERS = Right(also=(EXECUTOR,), uid="uid")
 
 RIGHTS: Final = {
@@ -66,12 +68,13 @@ RIGHTS: Final = {
     "JobEvents": _VIEW_JOB,
     "GetJobStory": _VIEW_JOB,
     # ---- pools, workers and checkpoints
-    "AddGroup": Right(SUBMITTER, adds=True, uid="uid"),
+    "AddGroup": Right(SUBMITTER, repeats=True, adds=True, uid="uid"),
     "CloseGroups": _CHANGE_POOL,
     "CancelTasks": _CHANGE_POOL,
     "RenewClient": _CHANGE_POOL,
     "StartWorkers": _WORKERS,
     "StopWorkers": _WORKERS,
+    "FindMember": Right(also=(EXECUTOR,), uid="holder.uid"),
     "PutCheckpoint": _CHECKPOINTS,
     "GetCheckpoint": _CHECKPOINTS,
     "DeleteCheckpoint": _CHECKPOINTS,
@@ -90,11 +93,24 @@ RIGHTS: Final = {
     # ---- executors
     "ListExecutors": _VIEW,
     "ListExecutorTasks": _VIEW,
-    "ReadExecutor": Right(VIEWER, is_audited=True),
+    "ReadExecutor": Right(VIEWER, is_audited=True),  # and the row of the method that is relayed
+    "GetTicket": Right(VIEWER, is_audited=True, uid="uid"),
     "GetResultStore": _VIEW,
     "DrainExecutor": _OPERATE,
     "UndrainExecutor": _OPERATE,
     "Sessions/Session": Right(also=(EXECUTOR,)),
+    # ---- the port of an executor. All callers but masters show a ticket for the job
+    "Executor/Identify": _VIEW,
+    "Executor/FetchResult": _READ_EXECUTOR,
+    "Executor/FetchStored": Right(VIEWER, uid="task.job_uid"),
+    "Executor/ListFiles": _READ_EXECUTOR,
+    "Executor/Logs": _READ_EXECUTOR,
+    "Executor/Output": _READ_EXECUTOR,
+    "Executor/OwnLog": _ADMINISTER,
+    "Executor/Deliver": _CALL_MEMBER,
+    "Executor/AskMember": _CALL_MEMBER,
+    "Executor/ReadItems": _MASTERS,
+    "Executor/Attempts": _MASTERS,
     # ---- the cluster
     "RaftStatus": _VIEW,
     "ClusterStatus": _VIEW,
@@ -114,7 +130,13 @@ RIGHTS: Final = {
     "RequireAuth": _ADMINISTER,
     "GetAuthority": _ADMINISTER,
     "IssueCertificate": Right(also=(EXECUTOR, JOIN)),
+    "ReadAudit": Right(ADMIN, is_audited=True),
+    "PutSecret": _ADMINISTER,
+    "ListSecrets": _ADMINISTER,
+    "DeleteSecret": _ADMINISTER,
     # ---- between masters
+    "WriteSecretKey": _MASTERS,
+    "ReadSecretKey": _MASTERS,
     "Authenticate": _MASTERS,
     "ShareToken": _MASTERS,
     "ReadArchive": _MASTERS,

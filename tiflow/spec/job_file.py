@@ -27,6 +27,9 @@
     spread-over = "zone"                         # a label
     max-per-executor = 2                         # tasks of the group
 
+    [secrets]                                    # environment variables whose values are not in the job
+    DB_PASSWORD = "research/db"                  # stored by `tiflow secret put`; or "file:/run/secrets/db"
+
     [limits]                                     # per attempt
     memory = "1GiB"                              # all processes together; without cgroups: each process
     open-files = 256
@@ -39,9 +42,9 @@ With `outputs`, even an empty list, they always start in an empty directory. Wit
 command is its result.
 
 A job with several groups has the keys above the first empty line in [[group]] tables, with [group.resources],
-[group.placement] and [group.limits]. A [placement] above them applies to groups without one. Each group has a name,
-and may wait for others: after = ["a", {group = "b", on = "completion"}]. With on-lost-result = "fail" above the
-groups, the job fails if a result is lost with its executor; the default "rerun" computes the result again.
+[group.placement], [group.secrets] and [group.limits]. A [placement] above them applies to groups without one. Each
+group has a name, and may wait for others: after = ["a", {group = "b", on = "completion"}]. With on-lost-result =
+"fail" above the groups, the job fails if a result is lost with its executor; the default "rerun" computes it again.
 
 Any other type is a job type of `tiflow.framework`. Its file has a [config] instead of function, argv and items. Keys
 such as attempts, selectors and resources apply to the job master. There are more job files in examples/.
@@ -120,6 +123,7 @@ class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     path: tuple[str, ...] | None = None
     argv: tuple[str, ...] = ()
     env: dict[str, str] = {}
+    secrets: dict[str, str] = {}
     cwd: str = ""
     result: str = ""  #: stdout: the output of a command is its result; "": no result
     items: tuple[Any, ...] | None = None
@@ -277,6 +281,7 @@ def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile |
         placement=PlacementPolicy(placement.strategy, placement.spread_over, placement.max_per_executor),
         after=tuple(After(one) if isinstance(one, str) else After(one.group, one.on) for one in file.after),
         limits=_limits(file.limits, f"{at}limits."),
+        secrets=file.secrets,
     )
 
 

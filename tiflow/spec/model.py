@@ -8,7 +8,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.rules import Between, Id, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
@@ -44,6 +44,9 @@ CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
+SECRETS_MAX = 32  #: per group
+SECRET_BYTES_MAX = 32 << 10
+SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
 
 
@@ -236,6 +239,8 @@ class GroupSpec(Record, frozen=True):
     #: `count` is 0 until then
     items_glob: str = ""
     items_file: str = ""  #: absolute path of a file whose lines are the items; also read later
+    #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
+    secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
 
     @property
     def items_from(self) -> str:

@@ -27,6 +27,7 @@ from tiflow.spec.model import (
     encoded_bytes,
 )
 from tiflow.spec.rules import Between, Length, check_fields, check_id
+from tiflow.spec.secrets import check_secrets
 from tiflow.spec.selectors import check_regex
 from tiflow.spec.sources import STDLIB
 
@@ -102,6 +103,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
     _check_outputs(group, at)
+    if group.secrets:
+        check_secrets(group.secrets, getattr(group.work, "env", {}), f"{at}secrets")
     _check_final(group, f"{at}retry.")
 
 

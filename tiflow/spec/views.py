@@ -458,3 +458,12 @@ class Checkpoint(Struct, frozen=True):
     size: int  #: length of the value in bytes
     attempt: int  #: attempt that wrote the value
     updated_at_ms: Millis
+
+
+class SecretInfo(Struct, frozen=True):
+    """A secret, without its value."""
+
+    name: str  #: PROJECT/NAME
+    by: str  #: name of the caller that has set it
+    changed_at_ms: int  #: when it was set
+    has_key: bool = True  #: whether the leader can decrypt it; false after a restore without `secret-keys`

@@ -17,6 +17,9 @@ STUB = Path(tiflow.aio.__file__).with_suffix(".pyi")
 CLIENT = """
     projects: Projects
     schedules: Schedules
+    tokens: Tokens
+    secrets: Secrets
+    audit: Audit
     async def __aenter__(self) -> Self: ...
     async def __aexit__(self, *error: object) -> None: ...
 """

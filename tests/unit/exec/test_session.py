@@ -9,8 +9,12 @@ from typing import Any
 
 from tests.unit.exec.fake_leader import FakeLeader
 from tiflow.exec.agent import Agent
+from tiflow.exec.gate import Gate
 from tiflow.exec.journal import Journal
 from tiflow.exec.session import Identity, Session
+from tiflow.rpc.callers import Connections
+
+GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
 
 
 def idle_runner() -> Any:
@@ -33,7 +37,7 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
     old, new, runner, known = await lead(), await lead(), idle_runner(), []
     runner.members.masters.follow = lambda _, masters: known.append(masters)
     identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-    session = Session(identity, (old.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None)
+    session = Session(identity, (old.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None, GATE)
     connected = asyncio.create_task(session.run())
     await old.until(lambda: old.kept)
 
@@ -49,7 +53,7 @@ async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, 
     leader, runner = await lead(ttl_ms=100_000), idle_runner()
     leader.stretch_ms = 300
     identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-    session = Session(identity, (leader.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None)
+    session = Session(identity, (leader.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None, GATE)
     connected = asyncio.create_task(session.run())
     await leader.until(lambda: any(beat.lease_left_ms > 100_000 for beat in leader.beats))
     began_s, count = time.monotonic(), len(leader.beats)
@@ -68,7 +72,7 @@ async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_
         runner = idle_runner()
         identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
         journal = Journal(str(tmp_path / "journal"))
-        session = Session(identity, (leader.address,), runner, journal, Random(1), None)
+        session = Session(identity, (leader.address,), runner, journal, Random(1), None, GATE)
         connected = asyncio.create_task(session.run())
         await leader.until(lambda: leader.kept)  # it has sent its first messages, and waits
         leader.kept.clear()

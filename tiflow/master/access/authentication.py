@@ -5,12 +5,13 @@ import hmac
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from tiflow.errors import Throttled, Unauthenticated
+from tiflow.errors import FailedPrecondition, NotLeader, Throttled, Unauthenticated, Unavailable
 from tiflow.master.access.identity import Identity
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Access, AccessToken
-from tiflow.security import tokens
-from tiflow.security.principal import MASTER, UNVERIFIED, USER, Principal
+from tiflow.security import signed, tokens
+from tiflow.security.principal import MASTER, SUBMITTER, TASK, UNVERIFIED, USER, Principal
+from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
 STREAMS_MAX = 4_096  #: of one principal
@@ -18,6 +19,7 @@ NO_PROOF = (
     "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
     "is in the file admin-token in the data directory of a master"
 )
+_TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
 _UNVERIFIED = {
     "certificate": "your certificate has no role; renew it with `tiflow cert issue` and --role or --kind",
     "local": "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
@@ -28,6 +30,8 @@ _UNVERIFIED = {
 class Authenticator:
     """Methods raise Unauthenticated."""
 
+    #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
+    key_of: Callable[[str], bytes]
     ask_leader: Callable[[str], Awaitable[Principal]]  #: for a token that this master does not know, or not yet
 
     def __init__(self, identity: Identity, machine: Machine, wall_ms: Callable[[], int]) -> None:
@@ -74,6 +78,8 @@ class Authenticator:
 
     def by_token(self, text: str) -> Principal | None:
         """Return the principal of a token; None if this master does not know its id."""
+        if claim := signed.claim_of(text):
+            return self._by_task_token(text, *claim)
         id, digest = tokens.parse(text)
         token = self.tokens.get(id)
         if id and token is None:
@@ -114,12 +120,36 @@ class Authenticator:
                 if not scope.expired():
                     scope.reschedule(0)
 
+    def _by_task_token(self, text: str, placement: int, start: int, stop: int) -> Principal | None:
+        state = self._machine.state
+        row = state.placements.get(placement)
+        try:
+            key = self.key_of(row.executor if row else "")
+        except NotLeader:
+            return None
+        if row is None:
+            raise Unauthenticated(_TASK_ENDED)
+        if not key:
+            raise Unavailable("the executor of this task has no session with the leader yet; try again")
+        if not hmac.compare_digest(text, signed.task_token(key, placement, start, stop)):
+            raise wrong_token()
+        name, project = f"job/{row.job_id}"[:BY_CHARS_MAX], state.jobs[row.job_id].spec.project
+        return self.check(Principal(TASK, name, SUBMITTER, (project,), TASK, f"{placement}-{start}-{stop}"))
+
+    def _task_runs(self, proof_id: str) -> bool:
+        state, (placement, start, stop) = self._machine.state, map(int, proof_id.split("-"))
+        if (row := state.placements.get(placement)) is None:
+            return placement >= state.next_placement  # the leader has seen it, and this master not yet
+        return row.start <= start < stop <= row.stop and bool(row.left >> start - row.start & (1 << stop - start) - 1)
+
     def _refusal(self, principal: Principal) -> str:
         proof = principal.proof
         if principal.kind == UNVERIFIED and self.is_required:
             return _UNVERIFIED.get(proof, NO_PROOF)
         if principal.kind == MASTER:  # a wrong clock must not cut off its peers
             return ""
+        if principal.kind == TASK:
+            return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
         if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
             return _has_ended(principal, "has expired")
         if proof == "token":
@@ -135,6 +165,8 @@ class Authenticator:
         self._questions += 1
         try:
             return await self.ask_leader(token)
+        except FailedPrecondition:  # the leader has an older release
+            raise wrong_token() from None
         finally:
             self._questions -= 1
 

@@ -1,8 +1,10 @@
 """Checks the object of a request, which the table of rights names, against the caller."""
 
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any
 
+from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
@@ -11,9 +13,11 @@ from tiflow.master.schedules import find_schedule
 from tiflow.master.state_reader import ID_CHARS_MAX, StateReader
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_reads import REPLIES
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.sched.submissions import parse_token
+from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, Principal
 from tiflow.security.rights import Right
 from tiflow.spec.cron import schedule_of
@@ -48,6 +52,52 @@ async def check_projects(
         if waiting is None or not principal.sees(waiting.spec.project):
             request = replace(request, waiter=None)
     return request, uid
+
+
+async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
+    """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
+    uid = _relayed_uid(request)
+    right = rights.check(principal, f"Executor/{request.method}")
+    if right.uid and principal.projects:
+        principal.check_sees((await find_job(reader, "", uid)).spec.project, f"the job with uid {uid}")
+
+
+def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
+    """Return the object of a request and its project, for the audit log; "" where they are not known."""
+    if right.spec and not right.schedule:
+        return request.spec.id, request.spec.project
+    if type(request) is api.ReadExecutor:
+        with suppress(InvalidArgument):
+            if uid := _relayed_uid(request):
+                return _job_subject(state, "", uid)
+        return request.uid, ""
+    if right.job or right.uid:
+        return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
+    name: str = getattr(request, "name", "")
+    if right.schedule:
+        return name, getattr(
+            getattr(request if right.spec else state.schedules.get(name), "spec", None), "project", ""
+        )
+    if type(request) is api.CreateToken:
+        return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
+    return name or getattr(request, "id", ""), name.rpartition("/")[0]  # secrets begin with their project
+
+
+def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
+    job = state.job_of(uid) if uid else state.jobs.get(id)
+    return (job.id, job.spec.project) if job else (id or f"uid {uid}", "")
+
+
+def _relayed_uid(request: api.ReadExecutor) -> int:
+    """Return the uid of the job of a relayed call; 0 if it has none. Raises InvalidArgument."""
+    if request.method not in REPLIES:
+        raise InvalidArgument(f"method = {request.method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")
+    kind = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[request.method].input_type.name
+    try:
+        message = getattr(pb, kind).FromString(request.request)
+    except DecodeError as error:
+        raise InvalidArgument(f"request: cannot be parsed ({error})") from None
+    return int(field(message, rights.RIGHTS[f"Executor/{request.method}"].uid, 0))
 
 
 async def find_job(reader: StateReader, id: str, uid: int) -> Job:

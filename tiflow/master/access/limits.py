@@ -7,7 +7,7 @@ import asyncio
 import time
 
 from tiflow.errors import Throttled
-from tiflow.security.principal import Principal
+from tiflow.security.principal import TASK, Principal
 
 CALLS_MAX = 64  #: that are processed at the same time
 WAITING_MAX = 1_024  #: calls, including those
@@ -61,14 +61,15 @@ class Allowance:
 
 
 class Limits:
-    """The allowances of the active principals. Tokens with the same name share one."""
+    """The allowances of the active principals. Tokens with the same name share one, and so do the tasks of a
+    project."""
 
     def __init__(self, project_share: float) -> None:
         self.project_share = project_share  #: see `MasterSecurity`
         self._allowances: dict[tuple[str, str], Allowance] = {}
 
     def of(self, principal: Principal) -> Allowance:
-        key = principal.kind, principal.name
+        key = principal.kind, principal.projects[0] if principal.kind == TASK else principal.name
         return self._allowances.get(key) or self._allowances.setdefault(key, Allowance())
 
     def forget_idle(self) -> None:

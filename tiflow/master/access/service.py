@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from typing import Any
 
 import structlog
 
@@ -17,7 +18,7 @@ from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api
 from tiflow.sched.commands import AddToken, RequireAuth, RevokeCertificates, RevokeToken
 from tiflow.sched.model import AccessToken
-from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
+from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, ROLES, Caller, Principal, check_role
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
@@ -79,7 +80,7 @@ class AccessService:
         await self._reader.read()
         if (token := self._authenticator.tokens.get(request.id)) is None:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
-        return self._info(await self._proposer.propose(RevokeToken(token)))
+        return self._info(await self._revoke(RevokeToken(token)))
 
     async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> None:
         check_id("name", request.name)
@@ -87,7 +88,7 @@ class AccessService:
             raise FailedPrecondition("this cluster uses no certificates; `tiflow token revoke` revokes a token")
         joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN and not one.used_by)
         ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
-        await self._proposer.propose(RevokeCertificates(request.name, ids))
+        await self._revoke(RevokeCertificates(request.name, ids))
         if request.name in {master.name for master in await self._ask_masters()}:
             raise InvalidArgument(
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; replace the CA "
@@ -98,15 +99,21 @@ class AccessService:
         masters = [one for one in await self._ask_masters() if one.auth not in ("required", "optional")]
         late = [f"master {one.name} ({one.auth or 'old or down'})" for one in masters]
         sessions, names = self._reader.leader.sessions, self._reader.state.names
-        late += [
-            f"executor {name}" for name, uid in names.items() if uid not in sessions or not sessions[uid].is_proven
-        ]
+        proven = {uid for uid, one in sessions.items() if one.key and one.caller.principal.kind == EXECUTOR}
+        late += [f"executor {name}" for name, uid in names.items() if uid not in proven]
         if late:
             raise FailedPrecondition(
                 f"{len(late)} processes have not proven who they are: {', '.join(late[:NAMED_MAX])}; upgrade them, "
                 "renew their certificates, and restart them (docs/security.md)"
             )
-        await self._proposer.propose(RequireAuth())
+        await self._revoke(RequireAuth())
+
+    async def _revoke(self, command: RevokeToken | RevokeCertificates | RequireAuth) -> Any:
+        leader = self._reader.leader
+        reply = await self._proposer.propose(command)
+        leader.orders.send_access()
+        self._authenticator.end_invalid()
+        return reply
 
     async def watch_callers(self, requests: Api) -> None:
         while True:

@@ -1,0 +1,92 @@
+"""Reads the audit logs of the masters: `client.audit`."""
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+
+from tiflow.client.options import check_type
+from tiflow.errors import Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.security.audit import AuditCheck, AuditLine, check_chain, decode_line
+
+
+class AuditLines(tuple[AuditLine, ...]):
+    """Lines of the audit logs, the oldest first."""
+
+    missing: tuple[str, ...] = ()  #: a message for each master whose log cannot be read
+
+
+class Audit:
+    """The audit logs. Each master has the calls that it has answered. All methods need the role admin."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+
+    def read(
+        self, *, since_s: float = 86_400, by: str = "", project: str = "", refused: bool = False, limit: int = 1_000
+    ) -> AuditLines:
+        """Return the newest lines of all masters.
+
+        Args:
+            since_s: Only lines of the last seconds.
+            by: Only lines of the caller with this name.
+            project: Only lines about this project.
+            refused: Only calls that were refused because of their caller.
+            limit: Maximum number of lines; 0 means unlimited.
+        """
+        check_type("since_s", since_s, float)
+        check_type("limit", limit, int)
+        since = datetime.fromtimestamp(max(0.0, time.time() - since_s), UTC)
+
+        def matching(address: str) -> Iterator[AuditLine]:
+            for data in self._open(address, int(since.timestamp() * 1_000))[1]:
+                with suppress(ValueError):  # `verify` reports it
+                    line = decode_line(data)
+                    is_wanted = by in ("", line.principal) and project in ("", line.project) and line.time >= since
+                    if is_wanted and (not refused or line.outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED")):
+                        yield line
+
+        found: list[AuditLine] = []
+        missing = []
+        for master in self._masters.call(api.RaftStatus(all=True)):
+            try:
+                if not master.reachable:
+                    raise Unavailable("it does not answer")
+                found += deque(matching(master.address), max(limit, 0) or None)
+            except Unavailable as error:
+                missing.append(f"the log of {master.name} is missing: {error}")
+        lines = AuditLines(sorted(found, key=lambda line: line.time)[-max(limit, 0) :])
+        lines.missing = tuple(missing)
+        return lines
+
+    def verify(self) -> tuple[AuditCheck, ...]:
+        """Check the whole log of each master for lines that were changed, removed or inserted."""
+        checks = []
+        for master in self._masters.call(api.RaftStatus(all=True)):
+            try:
+                if not master.reachable:
+                    raise Unavailable("the master does not answer")
+                head, lines = self._open(master.address, 0)
+                checks.append(check_chain(master.name, lines, head))
+            except Unavailable as error:
+                checks.append(AuditCheck(master.name, 0, "", (f"it cannot be read: {error}",)))
+        return tuple(checks)
+
+    def _open(self, address: str, since_ms: int) -> tuple[str, Iterator[bytes]]:
+        """Return the digest of the last line of a master, and its lines."""
+        parts = self._masters.stream(lambda: api.ReadAudit(address, since_ms), limit_s=None)
+
+        def lines() -> Iterator[bytes]:
+            rest = b""
+            with closing(parts):
+                for part in parts:
+                    if part.head is not None:
+                        raise Unavailable("the connection was lost; try again")
+                    *whole, rest = (rest + part.data).split(b"\n")
+                    yield from whole
+            yield from filter(None, [rest])
+
+        return next(parts).head or "", lines()

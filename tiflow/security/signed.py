@@ -1,0 +1,52 @@
+"""Tokens of tasks, and tickets for executors: claims with an HMAC-SHA256, of which nothing is stored.
+
+The key belongs to one executor, which draws it at its start and sends it to each leader. So an executor can only make
+tokens for tasks that are placed on it, and only tickets for itself.
+"""
+
+import hmac
+import re
+
+from msgspec import Struct, msgpack
+
+KEY_BYTES = 32
+_MAC_BYTES = 32
+_TASK_TOKEN = re.compile(r"tt_([0-9a-f]{16})([0-9a-f]{8})([0-9a-f]{8})_[0-9a-f]{64}")
+
+
+class Ticket(Struct, frozen=True, array_like=True):
+    """The leader's permission to call one executor about one job."""
+
+    job_uid: int
+    expires_at_ms: int  #: by the leader's clock
+    revoked_revision: int  #: of the last revocation that the leader had seen; a later one ends the ticket
+    member: tuple[str, int] | None = None  #: name and attempt of the member that may call; None: it is for reading
+
+
+def sign_ticket(key: bytes, ticket: Ticket) -> bytes:
+    data = msgpack.encode(ticket)
+    return _mac(key, b"ticket" + data) + data
+
+
+def read_ticket(key: bytes, signed: bytes) -> Ticket | None:
+    """Return None unless it was signed with this key."""
+    data = signed[_MAC_BYTES:]
+    is_signed = hmac.compare_digest(signed[:_MAC_BYTES], _mac(key, b"ticket" + data))
+    return msgpack.decode(data, type=Ticket) if is_signed else None
+
+
+def task_token(key: bytes, placement: int, start: int, stop: int) -> str:
+    """Return the token of tasks [start, stop) of a placement, which determines their job, group and attempt. All
+    such tokens have the same length."""
+    claim = f"tt_{placement:016x}{start:08x}{stop:08x}"
+    return f"{claim}_{_mac(key, claim.encode()).hex()}"
+
+
+def claim_of(token: str) -> tuple[int, int, int] | None:
+    """Return the unchecked arguments of `task_token`; None for any other text."""
+    found = _TASK_TOKEN.fullmatch(token)
+    return found and (int(found[1], 16), int(found[2], 16), int(found[3], 16))
+
+
+def _mac(key: bytes, data: bytes) -> bytes:
+    return hmac.digest(key, data, "sha256")

@@ -1,0 +1,48 @@
+"""The rules for the names and the values of secrets. Errors never show a value."""
+
+import re
+from collections.abc import Mapping
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import SECRET_BYTES_MAX, SECRET_FILE
+from tiflow.spec.rules import ID_CHARS
+
+_is_name = re.compile(f"(?:{ID_CHARS})/(?:{ID_CHARS})").fullmatch
+_is_variable = re.compile(r"(?!TIFLOW_)[A-Za-z_]\w{0,127}", re.ASCII).fullmatch
+
+
+def project_of(name: str) -> str:
+    """Return the project of a secret. Raises InvalidArgument."""
+    if not _is_name(name):
+        raise InvalidArgument(f"name = {name[:128]!r}: must be PROJECT/NAME, for example default/db")
+    return name.partition("/")[0]
+
+
+def check_secrets(secrets: Mapping[str, str], env: Mapping[str, str], key: str) -> None:
+    """Raise InvalidField unless the secrets of a group are valid."""
+    for variable, source in secrets.items():
+        if not _is_variable(variable) or variable in env:
+            raise InvalidField(key, "must be the name of a variable, not in env and not TIFLOW_…", variable)
+        path = source.removeprefix(SECRET_FILE)
+        is_file = path != source and path.startswith("/") and path.isprintable() and ".." not in path.split("/")
+        if not (is_file and len(path) <= 1_024) and not _is_name(source):
+            reason = "must be the name of a secret, PROJECT/NAME, or file:/PATH; `tiflow secret put` stores a value"
+            raise InvalidField(f"{key}.{variable}", reason)
+
+
+def value_of(data: bytes, key: str) -> str:
+    """Return the content of a file as a value, without its last newline. Raises InvalidArgument."""
+    try:
+        return checked_value(data.removesuffix(b"\n").decode(), key)
+    except UnicodeDecodeError:
+        return checked_value("\0" * len(data), key)
+
+
+def checked_value(value: str, key: str) -> str:
+    """Raises InvalidArgument."""
+    if not 0 < len(value.encode()) <= SECRET_BYTES_MAX:
+        raise InvalidArgument(f"{key}: must have 1 to {SECRET_BYTES_MAX} bytes")
+    if "\0" in value:
+        raise InvalidArgument(f"{key}: must be text for an environment variable; encode it, for example with base64")
+    return value
