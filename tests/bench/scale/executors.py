@@ -31,7 +31,9 @@ from tiflow.exec import session as real
 from tiflow.exec.pace import Pace
 from tiflow.ids import new_uid
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
+from tiflow.rpc.tls import open_aio_channel
 from tiflow.sched.tasks import runs
 
 OPTIONS = [
@@ -53,6 +55,7 @@ class SimulatedExecutor:
             uid=new_uid(RNG), name=name, address=f"{name}.invalid:1", slots=slots, version=__version__
         )
         self._hello.reads_more = True
+        self._key = LocalKey.load("executor", name)
         self._masters = cycle(masters)
         self._leader = ""
         self._pace = Pace()
@@ -74,7 +77,7 @@ class SimulatedExecutor:
             address, self._leader = self._leader or next(self._masters), ""
             try:
                 self._check_lease()
-                async with grpc.aio.insecure_channel(address, OPTIONS) as channel:
+                async with open_aio_channel(address, self._key, OPTIONS) as channel:
                     await self._run_stream(SessionsStub(channel).Session())
             except TimeoutError:
                 self._pace.take_timeout()
