@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator
 from http.client import HTTPConnection
 from typing import Any
 
+from tests.cluster.test_rest import Http
+
 
 def parse(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
     """Yield the complete messages."""
@@ -27,9 +29,9 @@ def cells(data: bytes | str, total: int) -> str:
 
 
 class Subscriber:
-    def __init__(self, address: str, query: str, last_id: str = "") -> None:
-        self._connection = HTTPConnection(address, timeout=60)
-        self._connection.request("GET", f"/api/v1/events?{query}", headers={"last-event-id": last_id})
+    def __init__(self, http: Http, query: str, last_id: str = "") -> None:
+        self._connection = HTTPConnection(http.address, timeout=60)
+        self._connection.request("GET", f"/api/v1/events?{query}", headers=http.proof | {"last-event-id": last_id})
         self.response = self._connection.getresponse()
         assert self.response.headers.get_content_type() == "text/event-stream", self.response.read()
         self.messages = parse(self.response)

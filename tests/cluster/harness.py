@@ -25,6 +25,7 @@ from pathlib import Path
 from signal import SIGKILL
 from types import TracebackType
 from typing import Any, ClassVar, Self, TypeVar
+from urllib.request import ProxyHandler, Request, build_opener
 from uuid import uuid4
 
 import grpc
@@ -402,6 +403,12 @@ class Cluster:
             with suppress(grpc.RpcError):
                 (answers[name],) = api.decode_reply(api.RaftStatus, future.result())
         return answers
+
+    def get(self, name: str, path: str = "/metrics") -> str:
+        """Read a path from the HTTP port of a master without TLS, as an administrator. Raises OSError."""
+        request = Request(f"http://{self.http_addresses[name]}{path}", headers=dict(self.metadata(name)))
+        with build_opener(ProxyHandler({})).open(request, timeout=20 * SLOWDOWN) as response:
+            return str(response.read().decode())
 
     def leader(self) -> str | None:
         """Return the leader of the highest term, because a replaced leader may not know it yet. None: no leader."""

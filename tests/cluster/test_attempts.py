@@ -29,7 +29,7 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def http(cluster: Cluster) -> Http:
-    return Http(cluster.http_addresses[cluster.masters[0]])
+    return Http.of(cluster, cluster.masters[0])
 
 
 def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster, http: Http):

@@ -1,7 +1,6 @@
 """Wrong clocks are shown, and do no lasting harm."""
 
 import time
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -62,8 +61,7 @@ def test_a_leader_whose_clock_jumps_fires_nothing_and_resigns(new_cluster: NewCl
     assert max(runs()) < id_at(1)
     warnings = (f"the clock of master {wrong} is 3600.", "the clock of executor e1 is 7.")
     eventually(lambda: all(map(cluster.cli("raft", "status").stderr.count, warnings)))
-    with urllib.request.urlopen(f"http://{cluster.http_addresses[wrong]}/metrics", timeout=10) as response:
-        lines = [line for line in response.read().decode().splitlines() if line.startswith("tiflow_clock_offset")]
+    lines = [line for line in cluster.get(wrong).splitlines() if line.startswith("tiflow_clock_offset")]
     assert [round(float(line.split()[-1]), -1) for line in lines if '"master"' in line] == [-3_600, -3_600]
 
 

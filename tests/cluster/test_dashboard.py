@@ -1,11 +1,14 @@
 """The stories of the dashboard, in Chromium behind a proxy. All actions use only the keyboard."""
 
 import os
+import re
+import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import takewhile
 from pathlib import Path
-from subprocess import PIPE
+from subprocess import PIPE, check_output
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -37,24 +40,26 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def http(cluster: Cluster) -> Http:
-    return Http(cluster.http_addresses["m1"])
+    return Http.of(cluster)
 
 
 @pytest.fixture
-def visit(browser: Browser) -> Iterator[Callable[[list[str]], Person]]:
+def visit(browser: Browser) -> Iterator[Callable[..., Person]]:
     with ExitStack() as stack:
 
-        def start(addresses: list[str]) -> Person:
-            url = stack.enter_context(proxy(addresses))
+        def start(*masters: Http) -> Person:
+            url = stack.enter_context(proxy([one.address for one in masters]))
             context = stack.enter_context(browser.new_context(viewport=DESKTOP, timezone_id="Asia/Kolkata"))
-            return Person(context.new_page(), url)
+            person = Person(context.new_page(), url)
+            person.logs_in(masters[0].token)
+            return person
 
         yield start
 
 
 @pytest.fixture
 def person(visit, http: Http) -> Iterator[Person]:
-    yield (one := visit([http.address]))
+    yield (one := visit(http))
     assert one.faults == []
 
 
@@ -175,8 +180,8 @@ def test_a_confirmation_is_only_for_the_job_that_it_describes(person: Person, ht
 
 def test_many_running_tasks_are_canceled_only_with_their_number(visit, new_cluster):
     cluster = new_cluster(masters=1, executors=0, master_config={"keepalive-ttl": "20s"})
-    http = Http(cluster.http_addresses["m1"])
-    person = visit([http.address])
+    http = Http.of(cluster)
+    person = visit(http)
     person.opens("executors", "No executor can run tasks")
     with simulated(cluster, 8, niceness=0):
         http("POST", "jobs", {"id": "endless", "argv": ["true"], "count": 128})
@@ -253,6 +258,7 @@ def test_tabs_share_one_stream_and_poll_without_one(person: Person, http: Http):
 
     plain = Person(context.new_page(), person.url.replace("127.0.0.1", "plain.test"))
     plain.page.route("**/v1/events?*", lambda route: route.abort())
+    plain.opens(f"login?token={http.token}", "Slots in use")
     plain.opens("jobs/shared", "1 waiting Task")
     expect(plain.page.locator("footer")).to_contain_text("Every 5 s")
     http("POST", "jobs/shared/cancel")
@@ -263,8 +269,8 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     cluster = new_cluster(masters=3, executors=2, master_config={"keepalive-ttl": "20s"})
     first = cluster.wait_leader()
     last, leader = sorted(set(cluster.masters) - {first})
-    http = Http(cluster.http_addresses[last])
-    person = visit([cluster.http_addresses[name] for name in (leader, last)])
+    http = Http.of(cluster, last)
+    person = visit(Http.of(cluster, leader), http)
     person.opens("", "Run your first job")
     person.presses("4")
     person.chooses(f"Hand over to {leader}")
@@ -318,14 +324,56 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
     assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
-def test_dev_opens_the_dashboard(popen, tmp_path: Path):
+def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(browser: Browser, http: Http):
+    first, second = (http("POST", "tokens", {"name": "guest", "role": "viewer"}) for _ in range(2))
+    http("POST", "jobs", WAITS | {"id": "watched"})
+    with proxy([http.address]) as url, browser.new_context(viewport=DESKTOP) as context:
+        person, other = Person(context.new_page(), url), Person(context.new_page(), url)
+
+        def enter(token: str) -> None:
+            person.main.get_by_label("Token").fill(token)
+            person.presses("Enter")
+
+        person.opens("jobs/watched", "Log in*admin-token")
+        other.opens("", "Log in")
+        enter(first["token"][:-1])
+        person.sees("The token is wrong")
+        person.finds_it_accessible()
+        enter(first["token"])
+        person.sees("watched Waiting")
+        other.sees("Slots in use")
+        assert first["token"] not in str(context.storage_state())
+        for view in ("jobs/watched", "jobs", "executors/e1", "masters", "projects"):
+            person.opens(view)
+            expect(person.page.locator("footer")).to_contain_text("guest, viewer")
+            person.waits_for_data()
+            expect(person.main.locator("button.button, [type=checkbox]")).to_have_count(0)
+
+        http("POST", f"tokens/{first['id']}/revoke")
+        person.sees("Your session has ended*was revoked")
+        enter(second["token"])
+        other.sees("Slots in use")
+        person.page.get_by_role("button", name="Log out").click()
+        for tab in (person, other):
+            tab.sees("Where to find a token")
+        eventually(lambda: context.cookies() == [])
+        assert [fault for fault in person.faults if "status of 401" not in fault] == []
+
+
+def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):
     argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
-    dev = popen(
-        argv,
-        env=os.environ | {"BROWSER": f"curl --noproxy 127.0.0.1 -s -o {tmp_path}/page %s"},
-        stdout=PIPE,
-        text=True,
-    )
-    eventually(lambda: any("<title>tiflow" in page.read_text() for page in tmp_path.glob("page")), within_s=30)
+    env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/opened", "no_proxy": "127.0.0.1"}
+    dev = popen(argv, env=env, stdout=PIPE, text=True)
+    welcome = "".join(takewhile(lambda line: "Ctrl-C" not in line, dev.stdout))
+    eventually((tmp_path / "opened").is_symlink)
+    opened, (curl,) = os.readlink(tmp_path / "opened"), re.findall("curl -H .*", welcome)
+
+    assert "tf_" not in opened + curl
+    assert '"jobs":[]' in check_output(shlex.split(curl), env=env, text=True)
+    for url in (opened, *re.findall(r"Dashboard: +(\S+)", welcome)):
+        with browser.new_page() as page:
+            page.goto(url, wait_until="commit")
+            expect(page.locator("footer")).to_contain_text("admin, admin")
+            assert page.url.endswith("/#/")
     dev.terminate()
-    assert "Dashboard:      http://127.0.0.1:" in dev.communicate()[0]
+    assert dev.wait() == 0

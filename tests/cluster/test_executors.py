@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -51,8 +50,7 @@ def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(
     shown = cluster.cli("job", "get", python.id, "--json", check=True)
     assert json.loads(shown.stdout)["groups"][0]["cpu_s"] > 0.02
     leader = cluster.wait_leader()
-    with urllib.request.urlopen(f"http://{cluster.http_addresses[leader]}/metrics") as answer:
-        lines = answer.read().decode().splitlines()
+    lines = cluster.get(leader).splitlines()
     (line,) = [line for line in lines if line.startswith("tiflow_task_cpu_seconds_total ")]
     assert float(line.split()[1]) > 0.04
 

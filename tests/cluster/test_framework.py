@@ -7,7 +7,6 @@ again, and each worker must finally have the latest value and the exact count.
 import os
 import signal
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from random import Random
 
@@ -247,18 +246,15 @@ def test_masters_serve_the_routes_and_metrics_of_a_job(shared: Cluster):
         job.wait_running()
         job.assert_exact()
 
-        for address in shared.http_addresses.values():
-            url = f"http://{address}/api/v1/jobs/{job.handle.id}/workers"
-            with urllib.request.urlopen(url, timeout=10) as response:
-                shown = json.decode(response.read())
+        for master in shared.masters:
+            shown = json.decode(shared.get(master, f"/api/v1/jobs/{job.handle.id}/workers"))
             assert {name: one["count"] for name, one in shown.items()} == {
                 f"worker-{number}": job.changes for number in range(WORKERS)
             }
-        metrics = f"http://{shared.http_addresses[shared.wait_leader()]}/metrics/jobs"
+        leader = shared.wait_leader()
 
         def ticks() -> list[str]:
-            with urllib.request.urlopen(metrics, timeout=10) as response:
-                lines: list[str] = response.read().decode().splitlines()
+            lines = shared.get(leader, "/metrics/jobs").splitlines()
             return [line for line in lines if line.startswith("tiflow_job_fake_tick{")]
 
         assert len(ticks()) == WORKERS

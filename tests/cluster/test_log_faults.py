@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-import urllib.request
 from collections.abc import Callable
 
 from tests.cluster.harness import Cluster, eventually
@@ -42,8 +41,7 @@ def test_a_full_disk_under_the_log_file_ends_no_process(new_cluster: NewCluster)
     cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
 
     assert runs_a_job(cluster)
-    with urllib.request.urlopen(f"http://{cluster.http_addresses['m1']}/metrics") as response:
-        assert re.search(rb"\ntiflow_log_lines_dropped_total [1-9]", response.read())
+    assert re.search(r"\ntiflow_log_lines_dropped_total [1-9]", cluster.get("m1"))
 
 
 def test_a_hanging_reader_of_stderr_blocks_no_process(new_cluster: NewCluster):

@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from itertools import islice
 from typing import Any
-from urllib.request import ProxyHandler, build_opener
 from uuid import uuid4
 
 from msgspec.structs import replace
@@ -52,8 +51,7 @@ def test_each_request_takes_short_steps(new_cluster):
         return measured(type(request).__name__, lambda: client._masters.call(request))
 
     def metrics() -> str:
-        with build_opener(ProxyHandler({})).open(f"http://{cluster.http_addresses['m1']}/metrics") as answer:
-            return answer.read().decode()
+        return cluster.get("m1")
 
     for round in range(3):  # noqa: B007  `measured` uses it
         assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)

@@ -3,7 +3,7 @@
 import json
 import re
 from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 from click.testing import CliRunner
 
@@ -12,14 +12,18 @@ from tests.deploy.tools import ENGINE, run, tool
 from tests.metrics import samples
 from tests.ports import free_port
 from tiflow.cli.cluster import status
+from tiflow.rpc import api
+from tiflow.security.tokens import new_token, parse
 
 PATCH = "from tiflow.master.monitoring import refusals; refusals.INTERVAL_S = 0.05"
+TOKEN = new_token()
 SUCCEEDED = 'tasks_ended_total{outcome="succeeded",project="default"}'
 
 
 def get(address: str, path: str) -> tuple[int, str]:
+    request = Request(f"http://{address}{path}", headers={"authorization": f"Bearer {TOKEN}"})
     try:
-        response = build_opener(ProxyHandler({})).open(f"http://{address}{path}", timeout=20)
+        response = build_opener(ProxyHandler({})).open(request, timeout=20)
     except HTTPError as error:
         response = error
     with response:
@@ -51,6 +55,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     patches = dict.fromkeys(("m1", "m2", "m3"), PATCH)
     cluster = new_cluster(executors=1, slots=2, executor_config={"http-addr": executor}, patches=patches)
     client, http = cluster.client(), cluster.http_addresses
+    client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
     client.run_command(["true"], count=5, id="done").wait()
     client.delete("done")
     client.run_command(["true"], count=3, selectors=["nowhere"])

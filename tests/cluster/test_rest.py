@@ -7,13 +7,13 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from http.client import HTTPConnection, HTTPSConnection
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
 from tests.cluster.harness import Cluster, eventually
-from tests.ports import free_ports
-from tiflow.web.routes import PREFIX, ROUTES
+from tiflow.web.route import PREFIX
+from tiflow.web.routes import ROUTES
 
 WAITS = {"argv": ["true"], "selectors": ["nowhere"]}
 #: a request to each route that changes nothing
@@ -22,15 +22,23 @@ BODIES = {"leader/resign": {"to": "none"}, "jobs": WAITS | {"project": "missing"
 
 
 class Http:
-    def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
-        self.address, self._tls = address, tls
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None, token: str = "") -> None:
+        self.address, self._tls, self.token = address, tls, token
+
+    @classmethod
+    def of(cls, cluster: Cluster, name: str = "m1") -> Self:
+        """Return an administrator's client of a master."""
+        return cls(cluster.http_addresses[name], token=cluster.admin_token(name))
+
+    @property
+    def proof(self) -> dict[str, str]:
+        return {"authorization": f"Bearer {self.token}"} if self.token else {}
 
     def send(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
         connection = HTTPSConnection(self.address, context=self._tls) if self._tls else HTTPConnection(self.address)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body)
-        named = {
-            name.replace("_", "-"): text for name, text in ({"content_type": "application/json"} | headers).items()
-        }
+        given = {"content_type": "application/json"} | self.proof | headers
+        named = {name.replace("_", "-"): text for name, text in given.items()}
         try:
             connection.request(method, path if path.startswith("/") else PREFIX + path, data, named)
             response = connection.getresponse()
@@ -66,7 +74,7 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def http(cluster: Cluster) -> Http:
     """A follower."""
-    return Http(cluster.http_addresses[min(set(cluster.masters) - {cluster.wait_leader()})])
+    return Http.of(cluster, min(set(cluster.masters) - {cluster.wait_leader()}))
 
 
 def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
@@ -84,7 +92,7 @@ def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
     assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
     http("POST", f"{path}/retry", {"group": "a"})
     http("GET", f"{path}?wait=30s")
-    assert "retried/127.0.0.1" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
+    assert "retried/admin" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
     assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)
     assert http.send("POST", "jobs", body, idempotency_key="once")[0] == 409
 
@@ -219,24 +227,11 @@ def test_other_sites_can_use_no_route(http: Http):
         http("PUT", "projects/own", {}, host=host, origin=f"https://{host}", sec_fetch_site="same-origin")
 
 
-def test_with_certificates_every_route_needs_one(new_cluster):
-    second = f"127.0.0.1:{free_ports(1)[0]}"
-    cluster = new_cluster(masters=1, executors=0, tls=True, master_config={"http": {"metrics-addr": second}})
-    anonymous = Http(cluster.http_addresses["m1"], ssl.create_default_context(cafile=cluster.tls.ca_path))
-    ops = Http(cluster.http_addresses["m1"], cluster.tls.context(server_side=False))
-
-    assert {anonymous.send(*request)[0] for request in [*EACH, ("GET", "jobs/j/workers")]} == {401}
-    assert anonymous("GET", "/readyz")["ready"]
-    assert ops("GET", f"jobs/{ops('POST', 'jobs', WAITS)['id']}/events")["events"][0]["by"] == "ops"
-    ops.address = second
-    assert [ops.send("GET", path)[0] for path in ("/readyz", "jobs")] == [200, 404]
-
-
 def test_every_route_answers_while_masters_are_dead(new_cluster):
     cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
     leader = cluster.wait_leader()
     follower, asked = sorted(set(cluster.masters) - {leader})
-    http = Http(cluster.http_addresses[asked])
+    http = Http.of(cluster, asked)
 
     def statuses() -> dict[tuple[str, str], int]:
         return {one: http.send(*one, BODIES.get(one[1]) if one[0] == "POST" else None)[0] for one in EACH}

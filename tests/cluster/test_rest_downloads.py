@@ -29,7 +29,9 @@ def cluster() -> Iterator[Cluster]:
 
 def begin(cluster: Cluster, path: str, **headers: str) -> HTTPResponse:
     connection = HTTPConnection(cluster.http_addresses["m1"])
-    connection.request("GET", f"/api/v1/{path}", headers={"connection": "close", **headers})
+    connection.request(
+        "GET", f"/api/v1/{path}", headers={"connection": "close", **dict(cluster.metadata()), **headers}
+    )
     return connection.getresponse()
 
 

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable
 from signal import SIGTERM
 from typing import Any
-from urllib.request import urlopen
 from uuid import uuid4
 
 import pytest
@@ -42,10 +41,8 @@ def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
     pages = [client.list(limit=2)]
     while pages[-1].next:
         pages.append(client.list(limit=2, before_uid=pages[-1].next))
-    with urlopen(f"http://{cluster.http_addresses['m1']}/metrics", timeout=5) as answer:
-        metrics = [
-            line for line in answer if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_", b"tiflow_metadata_a"))
-        ]
+    lines = cluster.get("m1").encode().splitlines(keepends=True)
+    metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_", b"tiflow_metadata_a"))]
     found = {"pages": pages, "failed": client.list(state="failed"), "metrics": metrics}
     found |= {"counts": client.cluster_status().jobs, "schedules": client.schedules.list()}
     for id in (job.id for job in client.list() if job.ended):

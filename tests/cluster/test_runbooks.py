@@ -2,7 +2,6 @@
 
 import shutil
 import signal
-import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 
@@ -30,8 +29,7 @@ def move(old: Cluster, new: Cluster, backed_up: list[str], **cli: bool) -> None:
 
 
 def format_of(cluster: Cluster, name: str) -> int:
-    with urllib.request.urlopen(f"http://{cluster.http_addresses[name]}/metrics", timeout=5) as answer:
-        line = next(line for line in answer.read().decode().splitlines() if line.startswith("tiflow_format "))
+    line = next(line for line in cluster.get(name).splitlines() if line.startswith("tiflow_format "))
     return int(float(line.split()[1]))
 
 

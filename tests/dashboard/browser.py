@@ -4,6 +4,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from urllib.parse import urlsplit
 
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
@@ -36,6 +37,12 @@ class Person:
         page.on("pageerror", lambda error: self.faults.append(error.stack or str(error)))
         page.on("console", lambda line: line.type == "error" and self.faults.append(f"{line.text} {line.location}"))
         page.on("request", lambda request: request.url.startswith(url) or self.faults.append(request.url))
+
+    def logs_in(self, token: str) -> None:
+        """Start a session without loading the dashboard."""
+        key = self.page.request.post(f"{self.url}login", headers={"authorization": f"Bearer {token}"}).json()
+        name = f"session {urlsplit(self.url).path}"
+        self.page.context.add_init_script(f"localStorage[{name!r}] ??= {key['session_key']!r}")
 
     def opens(self, view: str, *texts: str) -> None:
         self.page.goto(f"{self.url}#/{view}")

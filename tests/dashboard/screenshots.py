@@ -73,8 +73,11 @@ def main(directory: Path, seconds: float) -> None:
     with Cluster(masters=3, executors=4, slots=6, master_config=config) as cluster, chromium() as browser:
         address = cluster.http_addresses["m1"]
         person = Person(browser.new_page(), f"http://{address}/")
+        take(person, directory, {"login": "login"})
+        person.logs_in(cluster.admin_token())
+        person.page.goto("about:blank")
         take(person, directory, {"empty": ""})
-        make_busy(Http(address), seconds)
+        make_busy(Http.of(cluster), seconds)
         take(person, directory, BUSY)
         for name in ("m2", "m3"):
             cluster.kill(name)

@@ -32,6 +32,7 @@ def main(options: list[str]) -> int:
         for name in (leader, min(set(cluster.masters) - {leader})):
             url = f"http://{cluster.http_addresses[name]}/openapi.json"
             argv = [*TOOL, SCHEMATHESIS, "--config-file", Path(__file__).with_name("schemathesis.toml"), "run", url]
+            argv += ["--header", f"Authorization: Bearer {cluster.admin_token(name)}"]
             failed |= subprocess.call(
                 [*argv, *options], cwd=cluster.directory, env=os.environ | {"no_proxy": "127.0.0.1"}
             )

@@ -4,6 +4,7 @@ import ctypes
 import fcntl
 import json
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -25,7 +26,8 @@ import click
 from tiflow.cli.common import DEFAULT_MASTER_ADDRS, echo, print_json, print_table
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
-from tiflow.security.tokens import saved_token_path
+from tiflow.security.files import write_file
+from tiflow.security.tokens import read_token, saved_token_path
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -40,6 +42,8 @@ PORT, HTTP_PORT, PORT_STEP = 10240, 10250, 1_000
 EXECUTOR_PORT = 10301  #: port of the first executor
 PLAN = "plan.json"  #: names and addresses, reused by the next start
 DESCRIPTION = "dev.json"  #: exists while the cluster is running
+#: Files with the token, which all users of the machine could read in the arguments of a browser or of curl
+LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
 
 
 @click.command()
@@ -58,7 +62,7 @@ DESCRIPTION = "dev.json"  #: exists while the cluster is running
     help="First port to use; 0: any free ports. Default: 10240 and others, replaced if in use.",
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
-@click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser.")
+@click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser, and log in.")
 @click.option(
     "--master-config",
     type=click.Path(exists=True, dir_okay=False),
@@ -108,13 +112,14 @@ def dev(
         for one in reserved:
             one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         stack.callback(cluster.remove_tokens)
+        cluster.write_tokens()
         _write_json(directory / DESCRIPTION, cluster.describe())
         if as_json:
             print_json(cluster.describe())
         else:
             _welcome(cluster)
         if opens:  # some browsers return only when they are closed
-            threading.Thread(target=_open_browser, args=(cluster.dashboard,), daemon=True).start()
+            threading.Thread(target=_open_browser, args=((directory / LOGIN_PAGE).as_uri(),), daemon=True).start()
         while not stop.asked:
             cluster.report_ended()
             time.sleep(POLL_S)
@@ -156,6 +161,15 @@ class Cluster:
     @property
     def dashboard(self) -> str:
         return f"http://{self.children[0].http}/"
+
+    @property
+    def token(self) -> str:
+        return read_token(str(self.directory / self.children[0].name / "admin-token"), "admin-token")
+
+    @property
+    def login_url(self) -> str:
+        """Browsers do not send the fragment of an address to the server."""
+        return f"{self.dashboard}#/login?token={self.token}"
 
     def start(self) -> None:
         for child in self.children:
@@ -228,8 +242,15 @@ class Cluster:
         for log in self._logs:
             log.close()
 
+    def write_tokens(self) -> None:
+        page = f'<!doctype html><meta http-equiv="refresh" content="0; url={self.login_url}"><title>tiflow</title>\n'
+        write_file(self.directory / LOGIN_PAGE, page.encode())
+        write_file(self.directory / CURL_HEADER, f"Authorization: Bearer {self.token}\n".encode())
+
     def remove_tokens(self) -> None:
-        """Remove the tokens that the masters have saved for clients; one that was killed cannot do that."""
+        """Also remove those that the masters have saved for clients; one that was killed cannot do that."""
+        for name in (LOGIN_PAGE, CURL_HEADER):
+            (self.directory / name).unlink(missing_ok=True)
         for address in self.master_addrs.split(","):
             saved_token_path(address).unlink(missing_ok=True)
 
@@ -290,7 +311,7 @@ def _directory(data_dir: str | None, stack: ExitStack) -> Path:
         return prepare_data_dir(data_dir, "--data-dir").resolve()
     temporary = tempfile.mkdtemp(prefix="tiflow-dev-")
     stack.callback(shutil.rmtree, temporary, ignore_errors=True)
-    return Path(temporary)
+    return Path(temporary).resolve()
 
 
 def _lock(directory: Path, stack: ExitStack) -> None:
@@ -406,6 +427,7 @@ def _welcome(cluster: Cluster) -> None:
     commands, also = [f"{program} executor list"], ""
     if Path("examples/wordcount.toml").exists():
         commands.append(f"{program} job run examples/wordcount.toml")
+    commands.append(f"curl -H @{shlex.quote(str(cluster.directory / CURL_HEADER))} http://{http}/api/v1/jobs")
     if first != DEFAULT_MASTER_ADDRS:
         also = f"\nClients need these addresses, because no master has the default address, {DEFAULT_MASTER_ADDRS}.\n"
         commands.insert(0, export)
@@ -417,7 +439,7 @@ def _welcome(cluster: Cluster) -> None:
     echo(
         f"""
 The cluster is ready.
-Dashboard:      {cluster.dashboard}
+Dashboard:      {cluster.login_url}
 Data and logs:  {cluster.directory}
 REST API:       http://{http}/api/v1/jobs
 Health:         http://{http}/readyz

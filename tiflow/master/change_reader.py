@@ -14,7 +14,7 @@ from tiflow.master.slices import SLICE_S, SharedTurns
 from tiflow.master.views import executor_info, executor_state, job_info
 from tiflow.sched.grid import chunks_of, grid
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import CHUNK_TASKS
+from tiflow.sched.model import CHUNK_TASKS, Job
 from tiflow.sched.state import State
 from tiflow.web.engine import executor_view, job_view
 
@@ -26,6 +26,8 @@ TOO_FAR_BEHIND = f"more than {BEHIND_BYTES_MAX >> 10} KiB have changed"
 
 #: revision (negative: of a deletion), kind, id of the job or uid of the executor, group, chunk
 _Key: TypeAlias = tuple[int, str, str, str, int]
+#: project and JSON of an event. The project is None if the event is not about a job, and "" if the job was deleted
+_Event: TypeAlias = tuple[str | None, bytes]
 _Archived: TypeAlias = dict[tuple[str, int], State]  #: jobs that were read from the archive, by id and revision
 
 
@@ -42,11 +44,12 @@ class ChangeReader:
         self._archived = archived
         self._reading_archive = asyncio.Lock()
         self._turns = SharedTurns()
-        self._cache: dict[_Key, bytes] = {}
+        self._cache: dict[_Key, _Event] = {}
         self._cache_bytes = 0
 
-    async def read(self, topics: frozenset[str], after: int) -> tuple[int, list[bytes]]:
-        """Return the current revision, and the events that lead there. Raises Reset, and errors of the archive."""
+    async def read(self, topics: frozenset[str], after: int, projects: tuple[str, ...]) -> tuple[int, list[bytes]]:
+        """Return the current revision, and the events of `projects` that lead there; (): of all. Raises Reset, and
+        errors of the archive."""
         archived: _Archived = {}
         # A long pass pauses, and the state may change. The next one finds most events in the cache.
         for _ in range(PASSES_MAX):
@@ -54,7 +57,7 @@ class ChangeReader:
             if after < self.changes.known_after:
                 raise Reset(f"this master knows only the changes after revision {self.changes.known_after}")
             revision = self._machine.state.revision
-            events = await self._events(await self._keys(topics, after, archived), archived)
+            events = await self._events(await self._keys(topics, after, archived), archived, after, projects)
             if revision == self._machine.state.revision and after >= self.changes.known_after:
                 return revision, events
         raise Reset("the state changes faster than it can be sent")
@@ -89,18 +92,32 @@ class ChangeReader:
         changed = numbers if whole > after else chunks
         return [(max(whole, chunks.get(number, 0)), "grid", id, name, number) for number in changed]
 
-    async def _events(self, keys: list[_Key], archived: _Archived) -> list[bytes]:
+    async def _events(
+        self, keys: list[_Key], archived: _Archived, after: int, projects: tuple[str, ...]
+    ) -> list[bytes]:
         events, size, until_s = [], 0, perf_counter() + 2 * SLICE_S
         for key in keys:
             if key not in self._cache and perf_counter() > until_s:
                 await self._turns.wait()
                 until_s = perf_counter() + 2 * SLICE_S
-            events.append(self._cache.get(key) or await self._encode(key, archived))
+            project, event = self._cache.get(key) or await self._encode(key, archived)
+            is_shown = not projects or project is None or project in projects
+            events.append(event if is_shown else self._deletion(key, after, projects))
             if (size := size + len(events[-1])) > BEHIND_BYTES_MAX:
                 raise Reset(TOO_FAR_BEHIND)
         return [event for event in events if event != b"null"]
 
-    async def _encode(self, key: _Key, archived: _Archived) -> bytes:
+    def _deletion(self, key: _Key, after: int, projects: tuple[str, ...]) -> bytes:
+        """Return the event for a job that is not in `projects`. One with the same id may have been there before."""
+        _, _, id, _, _ = key
+        owners = self.changes.deleted_from(after, id)
+        if owners.intersection(projects):
+            return json.encode(_event(self._machine.state, key, None))
+        if "" in owners:
+            raise Reset("an archived job was deleted, and this master does not know its project")
+        return b"null"
+
+    async def _encode(self, key: _Key, archived: _Archived) -> _Event:
         revision, kind, id, _, _ = key
         state = self._machine.state
         if kind in ("jobs", "grid") and revision > 0 and id not in state.jobs:
@@ -113,8 +130,10 @@ class ChangeReader:
                     state = await self._state_of(id, {})
         if self._cache_bytes > CACHE_BYTES_MAX:
             self._cache, self._cache_bytes = {}, 0
-        event = self._cache[key] = json.encode(_event(state, key))
-        self._cache_bytes += len(event) + 300  # with its key
+        job = state.jobs.get(id)
+        project = None if kind not in ("jobs", "grid") else job.spec.project if job else ""
+        event = self._cache[key] = project, json.encode(_event(state, key, job))
+        self._cache_bytes += len(event[1]) + 350  # with its key
         return event
 
     async def _state_of(self, job_id: str, archived: _Archived) -> State:
@@ -126,11 +145,11 @@ class ChangeReader:
         return archived.setdefault(key, state)
 
 
-def _event(state: State, key: _Key) -> dict[str, Any] | None:
+def _event(state: State, key: _Key, job: Job | None) -> dict[str, Any] | None:
     revision, kind, id, name, chunk = key
     if kind == "revision":
         return {kind: revision}
-    job, executor = state.jobs.get(id), state.executors.get(id)
+    executor = state.executors.get(id)
     if kind == "jobs":
         return {"job": job_view(job_info(state, job))} if job else {"deleted_job": id}
     if kind == "grid":

@@ -48,8 +48,10 @@ class Feed:
             self._status = None
             await asyncio.sleep(1)
 
-    async def subscribe(self, topics: frozenset[str], after: int | None) -> AsyncGenerator[bytes, None]:
-        """Yield a part per tick in which there is something to say. `after` None: from now on."""
+    async def subscribe(
+        self, topics: frozenset[str], after: int | None, projects: tuple[str, ...]
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield a part per tick in which there is something to say. `after` None: from now on. `projects` (): all."""
         cursor = self._machine.state.revision if after is None else after
         snapshots, told, comment_s, plausible_s = self.changes.snapshots, None, 0.0, monotonic()
         self.subscribers += 1
@@ -66,7 +68,7 @@ class Feed:
                 elif now_s - plausible_s > CATCH_UP_S:
                     cursor, part = self._reset(f"this master has not reached revision {cursor}")
                 elif cursor < self._machine.state.revision:
-                    cursor, part = await self._message(topics, cursor)
+                    cursor, part = await self._message(topics, cursor, projects)
                 if now_s >= comment_s:  # with the id, so that the cursor of a quiet topic does not become too old
                     part, told, comment_s = part + b": alive\nid: %d\n\n" % cursor, None, now_s + COMMENT_S
                 if told != (status.leader, status.unhealthy):
@@ -78,10 +80,10 @@ class Feed:
         finally:
             self.subscribers -= 1
 
-    async def _message(self, topics: frozenset[str], after: int) -> tuple[int, bytes]:
+    async def _message(self, topics: frozenset[str], after: int, projects: tuple[str, ...]) -> tuple[int, bytes]:
         try:
             async with asyncio.timeout(READ_S_MAX):
-                revision, events = await self._reader.read(topics, after)
+                revision, events = await self._reader.read(topics, after, projects)
         except (Reset, TiflowError, TimeoutError) as error:
             return self._reset(str(error) or f"the changes could not be read within {READ_S_MAX:.0f} s")
         return revision, b"event: changes\nid: %d\ndata: [%b]\n\n" % (revision, b",".join(events)) if events else b""

@@ -30,6 +30,7 @@ from tiflow.master.access.secret_keys import SecretKeys
 from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
 from tiflow.master.access.tickets import TicketService
+from tiflow.master.access.web_gate import WebGate
 from tiflow.master.archive import Archive
 from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
@@ -75,6 +76,7 @@ from tiflow.web.members import MemberRoutes
 from tiflow.web.route import Position
 from tiflow.web.router import api_routes, application
 from tiflow.web.server import WebServer, in_use, listen
+from tiflow.web.session import session_routes
 
 METRICS_CONNECTIONS_MAX = 32
 STOP_GRACE_S = 2.0
@@ -194,7 +196,7 @@ class _Master:
             self.values.open()
             await stack.enter_async_context(self._serve_grpc(server))
             rest = api_routes(self.api, MemberRoutes(lambda: self.machine.state, self.channels), self._position)
-            rest += dashboard_routes(self.api, self.config.http.cluster_name)
+            rest += [*dashboard_routes(self.api, self.config.http.cluster_name), *session_routes()]
             await stack.enter_async_context(self._serve_web(metrics_listener, [], METRICS_CONNECTIONS_MAX))
             web = await stack.enter_async_context(self._serve_web(listener, rest, self.budget.http))
             stack.push_async_callback(self._transfer_leadership)
@@ -412,10 +414,12 @@ class _Master:
         if listener is None:
             yield ""
             return
-        app = application([*self.monitoring.routes(), *rest])
+        gate = WebGate(self.gate, lambda: self.machine.state)
+        app = application([*self.monitoring.routes(), *rest], gate.serve)
         addresses = (self.config.http_addr, *(member.address for member in self.members))
         hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
-        server = WebServer(self.monitoring.http.middleware(Guard(app, hosts, self.tls)), self.tls, connections_max)
+        guard = Guard(app, hosts, gate.note_other_site)
+        server = WebServer(self.monitoring.http.middleware(guard), self.tls, connections_max)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         try:
             host, port = listener.getsockname()[:2]

@@ -46,6 +46,7 @@ from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec.counting import has_more_values
+from tiflow.web.route import Subscribe
 
 FORWARD_TIMEOUT_S = 15.0
 STREAM_REQUEST_BYTES_MAX = 32 << 10
@@ -59,7 +60,7 @@ class Api:
     """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
     case: `cancel_job(request, caller)`."""
 
-    subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
+    subscribe: Subscribe
 
     def __init__(
         self, name: str, reader: StateReader, channels: Channels, audit: Audit, limits: Limits, *services: object

@@ -1,4 +1,4 @@
-"""The table of rights: who may call which method. A method without a row is refused."""
+"""The table of rights: who may call which gRPC method and HTTP route. One without a row is refused."""
 
 from typing import Final
 
@@ -24,6 +24,8 @@ class Right(Struct, frozen=True):
 
     role: str = ""  #: the lowest role of users and tasks; "": none
     also: tuple[str, ...] = ()  #: EXECUTOR, METRICS or JOIN
+    is_open: bool = False  #: whether strangers may use this route
+    shows_all: bool = False  #: whether it shows all projects, so that callers who are limited to some may not use it
     is_audited: bool = False  #: whether the audit log has it although it only reads
     repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
     submits: bool = False  #: whether it counts as a submission
@@ -41,6 +43,8 @@ _READ_EXECUTOR, _CALL_MEMBER = Right(VIEWER, uid="job_uid"), Right(also=(EXECUTO
 #: an executor may use these two, and FindMember, only for an attempt that is placed on it now
 _CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), repeats=True, job="holder.job_id", uid="holder.uid")
 _WORKERS = Right(also=(EXECUTOR,), uid="uid")
+_OPEN, _ANY_CALLER, _SUBMIT = Right(is_open=True), Right(VIEWER, (EXECUTOR, METRICS, JOIN)), Right(SUBMITTER)
+_SCRAPE, _CHANGE_MEMBER = Right(VIEWER, (METRICS,), shows_all=True), Right(SUBMITTER, is_audited=True, job="id")
 
 RIGHTS: Final = {
     # ---- jobs. Lists contain only the projects of the caller
@@ -122,7 +126,7 @@ RIGHTS: Final = {
     "MoveMetadata": _ADMINISTER,
     "BackupCluster": Right(ADMIN, is_audited=True),
     # ---- access
-    "GetCaller": Right(VIEWER, (EXECUTOR, METRICS, JOIN)),
+    "GetCaller": _ANY_CALLER,
     "CreateToken": _ADMINISTER,
     "ListTokens": _ADMINISTER,
     "RevokeToken": _ADMINISTER,
@@ -145,6 +149,78 @@ RIGHTS: Final = {
     "Raft/Introduce": _MASTERS,
     "Raft/Stream": _MASTERS,
     "Raft/Identify": _MASTERS,
+    # ---- HTTP. GET includes HEAD. The files of the dashboard contain no data
+    "GET /healthz": _OPEN,
+    "GET /readyz": _OPEN,
+    "GET /": _OPEN,
+    "GET /docs": _OPEN,
+    "GET /static/{name}": _OPEN,
+    "POST /login": Right(VIEWER, is_audited=True),
+    "POST /logout": _OPEN,
+    "GET /metrics": _SCRAPE,
+    "GET /metrics/jobs": _SCRAPE,
+    "GET /openapi.json": _VIEW,
+    # ---- the routes of job masters and workers
+    "GET /api/v1/jobs/{id}/{path}": _VIEW_JOB,
+    "POST /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
+    "PUT /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
+    "PATCH /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
+    "DELETE /api/v1/jobs/{id}/{path}": _CHANGE_MEMBER,
+    # ---- REST. These routes call the methods above for their caller, whose rows check projects and are audited
+    "GET /api/v1/jobs": _VIEW,
+    "POST /api/v1/jobs": _SUBMIT,
+    "POST /api/v1/jobs/bulk": _SUBMIT,
+    "GET /api/v1/jobs/{id}": _VIEW,
+    "DELETE /api/v1/jobs/{id}": _SUBMIT,
+    "POST /api/v1/jobs/{id}/cancel": _SUBMIT,
+    "POST /api/v1/jobs/{id}/pause": _SUBMIT,
+    "POST /api/v1/jobs/{id}/resume": _SUBMIT,
+    "POST /api/v1/jobs/{id}/retry": _SUBMIT,
+    "POST /api/v1/jobs/{id}/clone": _SUBMIT,
+    "GET /api/v1/jobs/{id}/tasks": _VIEW,
+    "GET /api/v1/jobs/{id}/tasks/{group}/{index}": _VIEW,
+    "GET /api/v1/jobs/{id}/errors": _VIEW,
+    "GET /api/v1/jobs/{id}/timeline": _VIEW,
+    "GET /api/v1/jobs/{id}/events": _VIEW,
+    "GET /api/v1/jobs/{id}/grid": _VIEW,
+    "GET /api/v1/jobs/{id}/checkpoints": _SUBMIT,
+    "GET /api/v1/jobs/{id}/explain": _VIEW,
+    "GET /api/v1/jobs/{id}/logs": _VIEW,
+    "GET /api/v1/jobs/{id}/results": _VIEW,
+    "GET /api/v1/schedules": _VIEW,
+    "POST /api/v1/schedules": _SUBMIT,
+    "GET /api/v1/schedules/{name}": _VIEW,
+    "GET /api/v1/schedules/{name}/times": _VIEW,
+    "PUT /api/v1/schedules/{name}": _SUBMIT,
+    "DELETE /api/v1/schedules/{name}": _SUBMIT,
+    "POST /api/v1/schedules/{name}/pause": _SUBMIT,
+    "POST /api/v1/schedules/{name}/resume": _SUBMIT,
+    "POST /api/v1/schedules/{name}/trigger": _SUBMIT,
+    "GET /api/v1/projects": _VIEW,
+    "GET /api/v1/projects/{name}": _VIEW,
+    "PUT /api/v1/projects/{name}": _OPERATE,
+    "DELETE /api/v1/projects/{name}": _OPERATE,
+    "GET /api/v1/executors": _VIEW,
+    "POST /api/v1/executors/register": _ADMINISTER,
+    "GET /api/v1/executors/{name}": _VIEW,
+    "GET /api/v1/executors/{name}/tasks": _VIEW,
+    "GET /api/v1/executors/{name}/log": _ADMINISTER,
+    "POST /api/v1/executors/{name}/drain": _OPERATE,
+    "POST /api/v1/executors/{name}/undrain": _OPERATE,
+    "GET /api/v1/masters": _VIEW,
+    "GET /api/v1/leader": _VIEW,
+    "POST /api/v1/leader/resign": _OPERATE,
+    "GET /api/v1/whoami": _ANY_CALLER,
+    "GET /api/v1/raft": _VIEW,
+    "POST /api/v1/raft/snapshot": _ADMINISTER,
+    "GET /api/v1/cluster": _VIEW,
+    "GET /api/v1/overview": _VIEW,
+    "GET /api/v1/search": _VIEW,
+    "GET /api/v1/cluster/backup": _ADMINISTER,
+    "GET /api/v1/events": _VIEW,
+    "GET /api/v1/tokens": _ADMINISTER,
+    "POST /api/v1/tokens": _ADMINISTER,
+    "POST /api/v1/tokens/{id}/revoke": _ADMINISTER,
 }
 
 
@@ -153,6 +229,10 @@ def check(principal: Principal, method: str) -> Right:
     right = RIGHTS.get(method)
     if right is None:
         raise PermissionDenied(f"{method[:80]}: not allowed for any caller")
+    if right.shows_all and principal.projects:
+        raise PermissionDenied(
+            f"{method}: not allowed for {principal}, because it shows all projects; use a token with the role metrics"
+        )
     if principal.kind in (MASTER, UNVERIFIED) or (right.role and principal.has_role(right.role)):
         return right
     if principal.kind in right.also or principal.role in right.also:

@@ -6,6 +6,7 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
+from tiflow.security.principal import ADMIN
 from tiflow.spec.health import diagnose
 from tiflow.spec.parse import parse_labels
 from tiflow.spec.views import ProjectInfo
@@ -45,12 +46,21 @@ class Raft(Struct, frozen=True):
 
 
 class Caller(Struct, frozen=True):
+    """`kind` is user, task, executor, master, or unverified if the cluster asks for no proof. The role is limited to
+    `projects`, unless that is empty. `proof` is token, certificate, task, or empty."""
+
     name: str
+    kind: str
     role: str
+    projects: tuple[str, ...]
+    proof: str
+    expires_at_ms: int | None
 
 
 async def get_caller(call: Call) -> Caller:
-    return Caller(call.by.name, "admin")
+    who = call.by.principal
+    role = ADMIN if who.has_role(ADMIN) else who.role
+    return Caller(who.name, who.kind, role, who.projects, who.proof, who.expires_at_ms or None)
 
 
 async def get_raft(call: Call) -> Raft:

@@ -58,4 +58,6 @@ def error_response(error: TiflowError) -> Response:
     named = _FIELD.fullmatch(message) if isinstance(error, InvalidArgument) else None
     body = Error(error.code, message, (Detail(named[1], named[2]),) if named else (), request_id.get())
     headers = {"retry-after": "1"} if error.http_status in (429, 503) else {}
+    if error.http_status == 401:
+        headers["www-authenticate"] = "Bearer"
     return Response(json.encode(body), error.http_status, headers, "application/json")

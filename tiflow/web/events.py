@@ -39,7 +39,7 @@ async def subscribe(call: Call) -> Stream:
     if not re.fullmatch(r"latest|[0-9]{1,16}", after):
         raise InvalidArgument(f"{name} = {after[:100]!r}: must be the id of a message, a Tiflow-Revision or latest")
     call.master.allow_stale(True)
-    parts = call.master.subscribe(topics, None if after == "latest" else int(after))
+    parts = call.master.subscribe(topics, None if after == "latest" else int(after), call.by.principal.projects)
     return Stream(parts, EVENTS, {"cache-control": "no-store", "x-accel-buffering": "no"})  # for proxies
 
 

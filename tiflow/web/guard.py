@@ -6,19 +6,16 @@ follow the OWASP "Cross-Site Request Forgery Prevention Cheat Sheet"; that of th
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated
-from tiflow.rpc.tls import Tls
+from tiflow.errors import PermissionDenied, TiflowError
 from tiflow.web.errors import NotJson, error_response, request_id
 
-#: for probes and Prometheus, which use any name and have no certificate
-OPEN_PATHS = ("/healthz", "/readyz", "/metrics", "/metrics/jobs")
-COMMON_NAME = "common_name"  #: key in the state of a connection that has a verified client certificate
+ANY_HOST_PATHS = ("/healthz", "/readyz", "/metrics")  #: for probes and Prometheus, which use any name
 PAGES = ("/", "/docs")  #: the only documents that may run scripts
 _PAGE_POLICY = b"default-src 'self'; base-uri 'none'; form-action 'none'; object-src 'none'; frame-ancestors 'none'"
 #: `sandbox` gives a page of a job master an origin of its own, so that it cannot call the API as its reader
@@ -28,12 +25,12 @@ _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::[0-9]*)?")
 
 
 class Guard:
-    """ASGI middleware. `hosts` are the names of this server; with `tls`, callers need a certificate."""
+    """ASGI middleware. `hosts` are the names of this server, and `refused` is called for each refusal."""
 
-    def __init__(self, app: ASGIApp, hosts: Iterable[str], tls: Tls | None) -> None:
+    def __init__(self, app: ASGIApp, hosts: Iterable[str], refused: Callable[[Scope], None]) -> None:
         self._app = app
         self._hosts = {"localhost", *(host.lower().removesuffix(".") for host in hosts)}
-        self._tls = tls
+        self._refused = refused
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request_id.set(own_id := os.urandom(8).hex())
@@ -47,13 +44,13 @@ class Guard:
 
         app, headers = self._app, Headers(scope=scope)
         try:
-            if scope["path"] not in OPEN_PATHS or scope["path"] == "/metrics/jobs":  # it shows ids of jobs
+            if scope["path"] not in ANY_HOST_PATHS:
                 self._check_host(headers.get("host", ""))
-            if scope["path"] not in OPEN_PATHS:
-                self._check_certificate(scope.get("state", {}).get(COMMON_NAME))
             if scope["method"] not in ("GET", "HEAD"):
                 _check_change(headers)
         except TiflowError as error:
+            if isinstance(error, PermissionDenied):
+                self._refused(scope)
             app = error_response(error)
         await app(scope, receive, send_with_headers)
 
@@ -68,12 +65,6 @@ class Guard:
                 f"Host = {header[:100]!r}: is not a name of this master; use its IP address, or add the name to "
                 "[http] allowed-hosts"
             ) from None
-
-    def _check_certificate(self, name: str | None) -> None:
-        if self._tls is not None and name is None:
-            raise Unauthenticated("this cluster needs a client certificate; with curl, add --cert FILE --key FILE")
-        if self._tls is not None and self._tls.allowed_cn and name not in self._tls.allowed_cn:
-            raise PermissionDenied(f"the common name {name!r} is not in cert-allowed-cn; use another certificate")
 
 
 def _check_change(headers: Headers) -> None:

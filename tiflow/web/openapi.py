@@ -10,8 +10,8 @@ from msgspec.structs import fields
 
 from tiflow import __version__
 from tiflow.web.errors import Error
-from tiflow.web.route import CONSISTENCIES, Route
-from tiflow.web.routes import PREFIX, ROUTES
+from tiflow.web.route import CONSISTENCIES, PREFIX, Route
+from tiflow.web.routes import ROUTES
 
 _NAME = {"type": "string", "examples": ["example"]}
 _JOB = {"argv": ["echo", "{item}"], "items": ["a", "b"]}
@@ -20,6 +20,11 @@ _EXAMPLES = {
     "NewSchedule": {"name": "nightly", "cron": "30 1 * * *", "job": _JOB},
     "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
     "Bulk": {"action": "pause", "ids": ["example"]},
+    "TokenSettings": {"name": "nightly", "role": "submitter", "ttl_ms": 86_400_000},
+}
+_PROOFS = {
+    "token": {"type": "http", "scheme": "bearer", "description": "`tiflow token create` prints one."},
+    "certificate": {"type": "mutualTLS", "description": "`tiflow cert issue` creates one."},
 }
 _KEY = {
     "name": "Idempotency-Key",
@@ -52,7 +57,8 @@ def document() -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {"title": "tiflow", "version": __version__},
         "paths": paths,
-        "components": {"schemas": schemas},
+        "security": [{name: []} for name in _PROOFS],
+        "components": {"schemas": schemas, "securitySchemes": _PROOFS},
     }
 
 
@@ -64,7 +70,8 @@ def _operation(route: Route, query: dict[str, Any], schema_of: dict[Any, Any]) -
     names = re.findall(r"{(\w+)}", route.path)
     parameters = [{"name": name, "in": "path", "required": True, "schema": _NAME} for name in names]
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in query.items()]
-    errors = [400, 401, 403, 500, 503, *route.errors, *[404] * len(names), *[413, 415, 504] * (route.method != "GET")]
+    errors = [400, 401, 403, 429, 500, 503, *route.errors, *[404] * len(names)]
+    errors += [413, 415, 504] * (route.method != "GET")
     answers = ({200: route.answer} if route.answer else {}) | dict.fromkeys(sorted(errors), Error)
     if 416 in errors:  # it takes the header Range
         answers[206] = route.answer

@@ -22,15 +22,17 @@ from starlette.types import Receive, Scope, Send
 
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.callers import printable
-from tiflow.security.principal import UNVERIFIED, Caller, Principal
+from tiflow.security.principal import UNVERIFIED, Caller
+from tiflow.security.rights import RIGHTS
 from tiflow.toml import suggest
 from tiflow.web.errors import TooLarge, error_response, request_id
-from tiflow.web.guard import COMMON_NAME
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 
 T = TypeVar("T")
+Subscribe = Callable[[frozenset[str], int | None, tuple[str, ...]], AsyncGenerator[bytes, None]]  #: of `Feed`
 
+PREFIX = "/api/v1/"
+CALLER = "tiflow.caller"  #: key in the scope of a request that has passed the gate
 BODY_BYTES_MAX = 1 << 20
 BODY_VALUES_MAX = 50_000  #: commas and brackets in a body; decoding holds the GIL
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
@@ -44,7 +46,7 @@ log = structlog.get_logger()
 class Master(Protocol):
     """What routes can use. Requests take the same way as those from gRPC."""
 
-    subscribe: Callable[[frozenset[str], int | None], AsyncGenerator[bytes, None]]  #: `Feed.subscribe`
+    subscribe: Subscribe
 
     async def ask(self, request: api.Request[T], by: Caller) -> T: ...
 
@@ -134,8 +136,11 @@ class Call(Struct):
             raise InvalidArgument("body: has a number that is too large; use one below 2^53") from None
 
     def token(self) -> str:
-        """Return a token that is the same for requests with the same key and path."""
-        return _digest([self.url_path, self.key]) if self.key else uuid4().hex
+        """Return a token that is the same for requests with the same key, path and caller. Without the caller, a
+        guessed key would return the job of another project."""
+        who = self.by.principal
+        owner = () if who.kind == UNVERIFIED else (who.name, who.projects)  # its name is only an address
+        return _digest([self.url_path, self.key, *owner]) if self.key else uuid4().hex
 
     def page_token(self, position: object) -> str:
         return urlsafe_b64encode(json.encode([self._filters(), position])).decode().rstrip("=")
@@ -158,8 +163,7 @@ class Route(Struct, frozen=True):
     """The router, the OpenAPI document and the reference in the docs are made from these."""
 
     method: str
-    path: str  #: below /api/v1/
-    role: Literal["viewer", "submitter", "operator", "admin"]  #: so far, every caller who is let in is an admin
+    path: str  #: below PREFIX
     summary: str
     handler: Callable[[Call], Awaitable[Any]]
     answer: Any  #: a struct, or the media types of a `Stream` as a tuple
@@ -168,6 +172,11 @@ class Route(Struct, frozen=True):
     errors: tuple[int, ...] = ()  #: beyond those of all routes
     takes_key: bool = False  #: whether it reads the header Idempotency-Key
     converts_body: bool = False  #: whether the handler gets the body as a dict, to give better errors
+
+    @property
+    def role(self) -> str:
+        """The lowest role that may use it."""
+        return RIGHTS[f"{self.method} {PREFIX}{self.path}"].role
 
     async def serve(self, master: Master, request: Request, position: Position) -> Response:
         response = await self._respond(master, request, position.is_leader)
@@ -203,10 +212,9 @@ class Route(Struct, frozen=True):
             raise InvalidArgument(f"consistency = {wanted[:40]!r}: must be strong, available or stale")
         master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
         query, body = _query(request, self.query), _json_object(await read_body(request, BODY_BYTES_MAX))
-        by = request.scope.get("state", {}).get(COMMON_NAME) or (request.client.host if request.client else "")
         return Call(
             master,
-            Caller(Principal(UNVERIFIED, printable(by))),
+            request.scope[CALLER],
             request.scope["path"],
             request.path_params,
             query,

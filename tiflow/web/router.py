@@ -1,6 +1,6 @@
 """Makes the routes of Starlette from the table of the REST API."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from msgspec import json
@@ -8,16 +8,33 @@ from starlette import routing
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from tiflow.errors import NotFound
 from tiflow.web import openapi
 from tiflow.web.errors import WrongMethod, error_response
 from tiflow.web.members import METHODS, MemberRoutes
-from tiflow.web.route import Master, Position, Route
-from tiflow.web.routes import PREFIX, ROUTES
+from tiflow.web.route import PREFIX, Master, Position, Route
+from tiflow.web.routes import ROUTES
+
+Gate = Callable[[str, ASGIApp, Scope, Receive, Send], Awaitable[None]]  #: `WebGate.serve`
 
 
-def application(routes: list[routing.Route]) -> Starlette:
+class _OtherMethods(routing.Route):
+    """Answers 405. Without it, a wrong method would reach the routes of job masters."""
+
+    def __init__(self, path: str, allowed: str) -> None:
+        async def refuse(request: Request) -> Response:
+            return _wrong_method(request, allowed)
+
+        super().__init__(path, refuse, methods=())
+
+
+def application(routes: list[routing.Route], gate: Gate) -> Starlette:
+    """Put each route behind the gate."""
+    for route in routes:
+        if not isinstance(route, _OtherMethods):
+            route.app = partial(gate, route.path_format, route.app)
     app = Starlette(routes=routes, exception_handlers={404: _no_route, 405: _no_route})
     app.router.redirect_slashes = False  # behind a proxy, the address would be wrong
     return app
@@ -25,10 +42,8 @@ def application(routes: list[routing.Route]) -> Starlette:
 
 def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Position]) -> list[routing.Route]:
     async def serve(by_method: dict[str, Route], request: Request) -> Response:
-        route = by_method.get("GET" if request.method == "HEAD" else request.method)
-        return (
-            await route.serve(master, request, position()) if route else _wrong_method(request, ", ".join(by_method))
-        )
+        route = by_method["GET" if request.method == "HEAD" else request.method]
+        return await route.serve(master, request, position())
 
     async def document(_: Request) -> Response:
         return Response(json.encode(await master.compute(openapi.document, None)), media_type="application/json")
@@ -37,8 +52,7 @@ def api_routes(master: Master, members: MemberRoutes, position: Callable[[], Pos
     for route in ROUTES:
         paths.setdefault(PREFIX + route.path, {})[route.method] = route
     routes = [routing.Route(path, partial(serve, found), methods=list(found)) for path, found in paths.items()]
-    # then the same paths for all other methods, which must not reach the routes of job masters
-    routes += [routing.Route(path, partial(serve, found), methods=()) for path, found in paths.items()]
+    routes += [_OtherMethods(path, ", ".join(found)) for path, found in paths.items()]
     routes.append(routing.Route(PREFIX + "jobs/{id}/{path:path}", members.__call__, methods=METHODS))
     return [*routes, routing.Route("/openapi.json", document)]
 

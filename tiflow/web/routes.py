@@ -1,4 +1,4 @@
-"""The table of the REST API. A method of `rpc.api` needs one row here."""
+"""The table of the REST API. A method of `rpc.api` needs one row here, and each route one in `security.rights`."""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,10 +11,9 @@ from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results
+from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results, tokens
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
-PREFIX = "/api/v1/"
 #: by the reply of a method: the type of the answer, and the function that makes it
 _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
     JobInfo: (engine.Job, jobs.submitted),
@@ -24,9 +23,7 @@ _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
 }
 
 
-def direct(
-    method: str, path: str, role: Any, summary: str, kind: Any, errors: tuple[int, ...] = (), key: str = ""
-) -> Route:
+def direct(method: str, path: str, summary: str, kind: Any, errors: tuple[int, ...] = (), key: str = "") -> Route:
     """Return the route of a method. Its fields come from the path, and from the query (GET) or the body. With `key`,
     the answer is an object that has the reply under this key."""
     own = {field.name for field in fields(kind)} & {"token", "token_at_ms"}
@@ -41,86 +38,91 @@ def direct(
         answer = view = defstruct(key.title(), [(key, answer)])
 
     async def handler(call: Call) -> Any:
-        tokens = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
-        request = kind(**call.path, **asdict(call.query), **asdict(call.body), **{name: tokens[name] for name in own})
+        drawn = {"token": call.token(), "token_at_ms": SystemClock().now_ms()}
+        request = kind(**call.path, **asdict(call.query), **asdict(call.body), **{name: drawn[name] for name in own})
         return view(await call.ask(request))
 
     query, body = (parameters, None) if method == "GET" else (None, parameters)
-    return Route(method, path, role, summary, handler, answer, query or Parameters, body, errors, bool(own))
+    return Route(method, path, summary, handler, answer, query or Parameters, body, errors, bool(own))
 
 
 # fmt: off
 ROUTES = (
-    Route("GET", "jobs", "viewer", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList),
-    Route("POST", "jobs", "submitter", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
+    Route("GET", "jobs", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList),
+    Route("POST", "jobs", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
           (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True),
-    Route("POST", "jobs/bulk", "submitter", "Cancel, pause, resume or delete up to 1,000 jobs", bulk.change_jobs,
+    Route("POST", "jobs/bulk", "Cancel, pause, resume or delete up to 1,000 jobs", bulk.change_jobs,
           bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
-    Route("GET", "jobs/{id}", "viewer", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery),
-    direct("DELETE", "jobs/{id}", "submitter", "Delete a job that has ended", api.DeleteJob, (409, 429)),
-    direct("POST", "jobs/{id}/cancel", "submitter", "Cancel a job", api.CancelJob),
-    direct("POST", "jobs/{id}/pause", "submitter", "Stop placing the tasks of a job", api.PauseJob),
-    direct("POST", "jobs/{id}/resume", "submitter", "Resume a paused job", api.ResumeJob),
-    direct("POST", "jobs/{id}/retry", "submitter", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
-    direct("POST", "jobs/{id}/clone", "submitter", "Submit a job again under another id", api.CloneJob, (409, 429)),
-    Route("GET", "jobs/{id}/tasks", "viewer", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
-    Route("GET", "jobs/{id}/tasks/{group}/{index}", "viewer", "Get a task and its attempts", attempts.get_task,
+    Route("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery),
+    direct("DELETE", "jobs/{id}", "Delete a job that has ended", api.DeleteJob, (409, 429)),
+    direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob),
+    direct("POST", "jobs/{id}/pause", "Stop placing the tasks of a job", api.PauseJob),
+    direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
+    direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
+    direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
+    Route("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
+    Route("GET", "jobs/{id}/tasks/{group}/{index}", "Get a task and its attempts", attempts.get_task,
           TaskAttempts),
-    direct("GET", "jobs/{id}/errors", "viewer", "Group failed tasks by their errors", api.GetErrors),
-    direct("GET", "jobs/{id}/timeline", "viewer", "List attempts by time, merged where dense", api.GetTimeline),
-    Route("GET", "jobs/{id}/events", "viewer", "List the history of a job", jobs.list_events, jobs.Events, Page),
-    Route("GET", "jobs/{id}/grid", "viewer", "Get the states of all tasks of a group", events.get_grid,
+    direct("GET", "jobs/{id}/errors", "Group failed tasks by their errors", api.GetErrors),
+    direct("GET", "jobs/{id}/timeline", "List attempts by time, merged where dense", api.GetTimeline),
+    Route("GET", "jobs/{id}/events", "List the history of a job", jobs.list_events, jobs.Events, Page),
+    Route("GET", "jobs/{id}/grid", "Get the states of all tasks of a group", events.get_grid,
           (events.GRID,), events.GridQuery),
-    Route("GET", "jobs/{id}/checkpoints", "viewer", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
+    Route("GET", "jobs/{id}/checkpoints", "List checkpoints", jobs.list_checkpoints, jobs.Checkpoints,
           Page),
-    direct("GET", "jobs/{id}/explain", "viewer", "Explain why tasks wait", api.ExplainJob, key="groups"),
-    Route("GET", "jobs/{id}/logs", "viewer", "Read the output of a task", logs.get_logs,
+    direct("GET", "jobs/{id}/explain", "Explain why tasks wait", api.ExplainJob, key="groups"),
+    Route("GET", "jobs/{id}/logs", "Read the output of a task", logs.get_logs,
           (downloads.TEXT, logs.EVENTS), logs.LogQuery, errors=(410, 416)),
-    Route("GET", "jobs/{id}/results", "viewer", "Read results", results.get_results, (results.LINES,),
+    Route("GET", "jobs/{id}/results", "Read results", results.get_results, (results.LINES,),
           results.ResultQuery, errors=(409,)),
 
-    direct("GET", "schedules", "viewer", "List schedules", api.ListSchedules, key="schedules"),
-    Route("POST", "schedules", "submitter", "Create a schedule", jobs.put_schedule, ScheduleInfo,
+    direct("GET", "schedules", "List schedules", api.ListSchedules, key="schedules"),
+    Route("POST", "schedules", "Create a schedule", jobs.put_schedule, ScheduleInfo,
           body=jobs.NewSchedule, errors=(409, 429), takes_key=True, converts_body=True),
-    direct("GET", "schedules/{name}", "viewer", "Get a schedule and its next times", api.GetSchedule),
-    Route("GET", "schedules/{name}/times", "viewer", "List its next times", jobs.list_times, jobs.Times,
+    direct("GET", "schedules/{name}", "Get a schedule and its next times", api.GetSchedule),
+    Route("GET", "schedules/{name}/times", "List its next times", jobs.list_times, jobs.Times,
           jobs.TimesQuery),
-    Route("PUT", "schedules/{name}", "submitter", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
+    Route("PUT", "schedules/{name}", "Create or replace a schedule, keeping its runs", jobs.put_schedule,
           ScheduleInfo, body=jobs.ScheduleSettings, errors=(409, 429), converts_body=True),
-    direct("DELETE", "schedules/{name}", "submitter", "Delete a schedule, but not its runs", api.DeleteSchedule),
-    direct("POST", "schedules/{name}/pause", "submitter", "Pause a schedule", api.PauseSchedule),
-    direct("POST", "schedules/{name}/resume", "submitter", "Resume a schedule", api.ResumeSchedule),
-    direct("POST", "schedules/{name}/trigger", "submitter", "Start a run now", api.TriggerSchedule, (409, 429)),
+    direct("DELETE", "schedules/{name}", "Delete a schedule, but not its runs", api.DeleteSchedule),
+    direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
+    direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
+    direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
 
-    direct("GET", "projects", "viewer", "List projects", api.ListProjects, key="projects"),
-    Route("GET", "projects/{name}", "viewer", "Get the quotas of a project", cluster.get_project, ProjectInfo),
-    direct("PUT", "projects/{name}", "operator", "Create or change a project", api.SetProject, (429,)),
-    direct("DELETE", "projects/{name}", "operator", "Delete a project", api.DeleteProject, (409,)),
+    direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
+    Route("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),
+    direct("PUT", "projects/{name}", "Create or change a project", api.SetProject, (429,)),
+    direct("DELETE", "projects/{name}", "Delete a project", api.DeleteProject, (409,)),
 
-    Route("GET", "executors", "viewer", "List executors", cluster.list_executors, cluster.Executors,
+    Route("GET", "executors", "List executors", cluster.list_executors, cluster.Executors,
           cluster.ExecutorFilter),
-    Route("POST", "executors/register", "admin", "Not supported", cluster.register_executor, None, errors=(501,),
+    Route("POST", "executors/register", "Not supported", cluster.register_executor, None, errors=(501,),
           converts_body=True),
-    Route("GET", "executors/{name}", "viewer", "Get an executor", cluster.get_executor, engine.Executor),
-    Route("GET", "executors/{name}/tasks", "viewer", "List the tasks that are placed there", attempts.list_placed,
+    Route("GET", "executors/{name}", "Get an executor", cluster.get_executor, engine.Executor),
+    Route("GET", "executors/{name}/tasks", "List the tasks that are placed there", attempts.list_placed,
           attempts.PlacedTasks, Page),
-    Route("GET", "executors/{name}/log", "admin", "Read the end of its own log", downloads.executor_log,
+    Route("GET", "executors/{name}/log", "Read the end of its own log", downloads.executor_log,
           (downloads.TEXT,), errors=(409, 410)),
-    direct("POST", "executors/{name}/drain", "operator", "Place no more tasks there", api.DrainExecutor, (429,)),
-    direct("POST", "executors/{name}/undrain", "operator", "End a drain", api.UndrainExecutor),
+    direct("POST", "executors/{name}/drain", "Place no more tasks there", api.DrainExecutor, (429,)),
+    direct("POST", "executors/{name}/undrain", "End a drain", api.UndrainExecutor),
 
-    Route("GET", "masters", "viewer", "List masters; needs no leader", cluster.list_masters, cluster.Masters),
-    Route("GET", "leader", "viewer", "Get the leader", cluster.get_leader, cluster.Leader),
-    direct("POST", "leader/resign", "operator", "Make another master the leader", api.RaftTransfer, (409,)),
-    Route("GET", "whoami", "viewer", "Get the name and role of the caller", cluster.get_caller, cluster.Caller),
-    Route("GET", "raft", "viewer", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
-    direct("POST", "raft/snapshot", "admin", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
-    direct("GET", "cluster", "viewer", "Get the status of the cluster", api.ClusterStatus),
-    Route("GET", "overview", "viewer", "Get health, work and problems", overview.get_overview, overview.Summary),
-    Route("GET", "search", "viewer", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
+    Route("GET", "masters", "List masters; needs no leader", cluster.list_masters, cluster.Masters),
+    Route("GET", "leader", "Get the leader", cluster.get_leader, cluster.Leader),
+    direct("POST", "leader/resign", "Make another master the leader", api.RaftTransfer, (409,)),
+    Route("GET", "whoami", "Get the name, role and projects of the caller", cluster.get_caller, cluster.Caller),
+    Route("GET", "raft", "Get the health of the masters; needs no leader", cluster.get_raft, cluster.Raft),
+    direct("POST", "raft/snapshot", "Compact the log of this master", api.RaftSnapshot, (409,), key="index"),
+    direct("GET", "cluster", "Get the status of the cluster", api.ClusterStatus),
+    Route("GET", "overview", "Get health, work and problems", overview.get_overview, overview.Summary),
+    Route("GET", "search", "Find jobs, tasks, executors and schedules", overview.search, overview.Hits,
           overview.Search),
-    Route("GET", "cluster/backup", "admin", "Download a backup", downloads.backup, (downloads.ZIP,)),
-    Route("GET", "events", "viewer", "Follow changes; needs no leader", events.subscribe, (events.EVENTS,),
+    Route("GET", "cluster/backup", "Download a backup", downloads.backup, (downloads.ZIP,)),
+    Route("GET", "events", "Follow changes; needs no leader", events.subscribe, (events.EVENTS,),
           events.Subscription),
+
+    direct("GET", "tokens", "List tokens", api.ListTokens, key="tokens"),
+    Route("POST", "tokens", "Create a token", tokens.create_token, tokens.NewToken, body=tokens.TokenSettings,
+          errors=(404, 409, 429)),
+    direct("POST", "tokens/{id}/revoke", "Revoke a token", api.RevokeToken, (409, 429)),
 )
 # fmt: on

@@ -5,24 +5,27 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
+import structlog
 import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.tls import Tls
 from tiflow.values import parse_address
-from tiflow.web.guard import COMMON_NAME
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
 ABORT_AFTER: Final = "abort_after"  #: key in the state of a connection: the function that moves its deadline
+CERTIFICATES: Final = "certificates"  #: another one: the chain of the client in PEM, if it has sent one
 HEADERS_BYTES_MAX: Final = 8 << 10
 SLICE_BYTES: Final = 2 << 10  #: input per iteration of the event loop; in chunks of one byte it takes 4 ms to parse
 UNPARSED_BYTES_MAX: Final = 2 << 20
+
+log = structlog.get_logger()
 
 
 class WebServer(uvicorn.Server):
@@ -39,14 +42,10 @@ class WebServer(uvicorn.Server):
                 ws="none",
                 timeout_graceful_shutdown=2,
                 h11_max_incomplete_event_size=HEADERS_BYTES_MAX,
-                proxy_headers=False,  # the address of a caller is its name in the history of jobs
-                # optional, because clients that read metrics or check health usually have none; see `Guard`
-                ssl_cert_reqs=ssl.CERT_OPTIONAL,
-                ssl_ca_certs=tls.ca_path if tls is not None else None,
-                ssl_certfile=tls.cert_path if tls is not None else None,
-                ssl_keyfile=tls.key_path if tls is not None else None,
+                proxy_headers=False,  # the address of a caller is shown in the audit log
             )
         )
+        self._tls = tls and _Tls(tls)
         self._limit = ConnectionLimit(connections_max)
         self._stopping = asyncio.Event()
         self._parsing = asyncio.Lock()
@@ -84,10 +83,36 @@ class WebServer(uvicorn.Server):
         connection = _Connection(self, accepted)
         try:
             with self._limit.count(host, connection.abort), suppress(OSError):  # OSError: the handshake has failed
-                await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=self.config.ssl)
+                context = self._tls.context() if self._tls else None
+                await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=context)
                 await connection.parse(self._parsing)
         finally:
             connection.abort()
+
+
+class _Tls:
+    """Changed files are used from the next handshake on, if they are valid."""
+
+    def __init__(self, tls: Tls) -> None:
+        self._tls, self._stamp = tls, tls.stamp()
+        self._context = self._load()
+
+    def context(self) -> ssl.SSLContext:
+        if (stamp := self._tls.stamp()) != self._stamp:
+            self._stamp = stamp
+            try:
+                self._tls.check()
+                self._context = self._load()
+            except (InvalidArgument, OSError) as error:
+                log.error("certificates_not_renewed", reason=str(error))
+        return self._context
+
+    def _load(self) -> ssl.SSLContext:
+        context = self._tls.context(server_side=True)
+        context.verify_mode = ssl.CERT_OPTIONAL  # probes and callers with a token have none
+        context.options |= ssl.OP_NO_TICKET  # a session from a ticket lacks the intermediate certificates
+        context.num_tickets = 0
+        return context
 
 
 class _Connection(H11Protocol):
@@ -131,9 +156,8 @@ class _Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        if certificate := transport.get_extra_info("peercert"):
-            names = (value for part in certificate["subject"] for key, value in part if key == "commonName")
-            self.app_state[COMMON_NAME] = next(names, "")
+        if transport.get_extra_info("peercert"):
+            self.app_state[CERTIFICATES] = _chain_of(transport.get_extra_info("ssl_object"))
         self.flow = _ParserFlow(transport, self._changed)
         self._open = True
 
@@ -180,6 +204,11 @@ class _ParserFlow(FlowControl):
     def resume_reading(self) -> None:
         self.read_paused = False
         self._resumed.set()
+
+
+def _chain_of(connection: Any) -> bytes:
+    """Python has a public method for this only from 3.13 on."""
+    return "".join(one.public_bytes() for one in connection._sslobj.get_unverified_chain() or ()).encode()
 
 
 def in_use(address: str, option: str) -> str:

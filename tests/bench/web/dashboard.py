@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import Browser, Page
+from playwright.sync_api import Browser, Page, StorageState
 
 from tests.bench.scale import history
 from tests.bench.scale.__main__ import simulated
@@ -41,14 +41,15 @@ def measure() -> Iterator[Row]:
     history.write({address: cluster.data_dir(name) / "raft" for name, address in cluster.addresses.items()}, 100_000)
     with cluster, simulated(cluster, 1_000, niceness=0), chromium() as browser:
         leader = cluster.wait_leader()
-        http, url = Http(cluster.http_addresses[leader]), f"http://{cluster.http_addresses[leader]}/#/"
+        http, url = Http.of(cluster, leader), f"http://{cluster.http_addresses[leader]}/#/"
         http("POST", "jobs", {"id": "million", "argv": ["true"], "count": 1_000_000})
         while not http("GET", "jobs/million?wait=30s")["ended_at_ms"]:
             pass
+        session = {"viewport": DESKTOP, "storage_state": logged_in(browser, url, http.token)}
         for view, selector in VIEWS.items():
-            times_ms = [first_paint_ms(browser, url + view, selector) for _ in range(5)]
+            times_ms = [first_paint_ms(browser.new_page(**session), url + view, selector) for _ in range(5)]
             yield f"dashboard /{view}: ms until its data is painted, median of 5", statistics.median(times_ms), 1_000
-        page = browser.new_page(viewport=DESKTOP)
+        page = browser.new_page(**session)
         page.add_init_script(PAINTED)
         http("POST", "jobs", WAITS | {"id": "switch"})
         page.goto(f"{url}jobs/switch")
@@ -56,12 +57,19 @@ def measure() -> Iterator[Row]:
         with arriving_jobs(http):
             yield f"dashboard: ms from commit to paint, p95, {JOBS_PER_S} jobs/s", change_ms(page, http), 300
             page.close()
-            yield from soak(browser, url)
+            yield from soak(browser.new_page(**session), url)
 
 
-def first_paint_ms(browser: Browser, url: str, selector: str) -> float:
+def logged_in(browser: Browser, url: str, token: str) -> StorageState:
+    with browser.new_page() as page:
+        page.goto(f"{url}login?token={token}")
+        page.get_by_role("button", name="Log out").wait_for()
+        return page.context.storage_state()
+
+
+def first_paint_ms(page: Page, url: str, selector: str) -> float:
     """With an empty cache."""
-    with browser.new_page(viewport=DESKTOP) as page:
+    with page:
         page.add_init_script(f"{PAINTED} window.first = painted({selector!r})")
         page.wait_for_timeout(1_000)  # for the start of the browser's processes
         page.goto(url)
@@ -102,9 +110,8 @@ def arriving_jobs(http: Http) -> Iterator[None]:
             thread.join()
 
 
-def soak(browser: Browser, url: str) -> Iterator[Row]:
+def soak(page: Page, url: str) -> Iterator[Row]:
     """One tab goes through all views twice, without a reload."""
-    page = browser.new_page(viewport=DESKTOP)
     tools, peak_bytes, nodes = page.context.new_cdp_session(page), 0, []
     for _ in range(2):
         for view in VIEWS:

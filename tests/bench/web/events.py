@@ -41,7 +41,7 @@ def _grid() -> Rows:
 def _cost(cluster: Cluster) -> Rows:
     """The tasks sleep, because executors usually do not share their cores with the leader and its clients."""
     leader = cluster.wait_leader()
-    http, term = Http(cluster.http_addresses[leader]), cluster.status()[leader].term
+    http, term = Http.of(cluster, leader), cluster.status()[leader].term
     items = [f"0.{100 + index * 77 % 200}" for index in range(20_000)]  # equal tasks would end in waves
     http("POST", "jobs", {"id": "load", "argv": ["sleep", "{item}"], "items": items})
 
@@ -51,9 +51,7 @@ def _cost(cluster: Cluster) -> Rows:
     def rates(subscribers: int) -> tuple[float, float]:
         with ExitStack() as stack:
             for _ in range(subscribers):  # the messages of a round fit into the buffers of the sockets
-                stack.enter_context(
-                    closing(Subscriber(http.address, "topic=jobs&topic=executors&topic=grid:load/main"))
-                )
+                stack.enter_context(closing(Subscriber(http, "topic=jobs&topic=executors&topic=grid:load/main")))
             before = counters()
             for number in range(1, ROUND_S * REQUESTS_PER_S + 1):
                 if subscribers:
@@ -75,7 +73,7 @@ def _cost(cluster: Cluster) -> Rows:
 
 def _delay(cluster: Cluster) -> Rows:
     leader, random = cluster.wait_leader(), Random(1)
-    http = Http(cluster.http_addresses[min(set(cluster.masters) - {leader})])
+    http = Http.of(cluster, min(set(cluster.masters) - {leader}))
 
     def follow(stream: Subscriber) -> list[tuple[str, float]]:
         seen: list[tuple[str, float]] = []
@@ -85,7 +83,7 @@ def _delay(cluster: Cluster) -> Rows:
                     seen += [(one["job"]["id"], time.monotonic()) for one in stream.next()]
                 break
             time.sleep(0.5)  # `retry` of the stream
-            stream = Subscriber(http.address, "topic=jobs", stream.last_id)
+            stream = Subscriber(http, "topic=jobs", stream.last_id)
         return [one for one in seen if one[0] != "load"]
 
     def submit(id: str) -> float:
@@ -95,8 +93,8 @@ def _delay(cluster: Cluster) -> Rows:
         return time.monotonic()
 
     with ThreadPoolExecutor() as threads:
-        addresses = (http.address, cluster.http_addresses[leader])
-        stays, moves = (threads.submit(follow, Subscriber(address, "topic=jobs")) for address in addresses)
+        masters = (http, Http.of(cluster, leader))
+        stays, moves = (threads.submit(follow, Subscriber(one, "topic=jobs")) for one in masters)
         committed_s = {f"j{number}": submit(f"j{number}") for number in range(JOBS)}
         killed_s = time.monotonic()
         cluster.kill(leader)

@@ -1,7 +1,5 @@
 """The CPU time of a leader for lists and metrics, with 100,000 jobs."""
 
-from urllib.request import ProxyHandler, build_opener
-
 from tests.bench.processes import cpu_s
 from tests.bench.scale import history
 from tests.cluster.harness import Cluster
@@ -11,15 +9,14 @@ GOALS_MS = {"/api/v1/jobs": 10, "/api/v1/jobs?state=Failed": 25, "/api/v1/jobs?q
 
 
 def measure() -> list[tuple[str, float, float]]:
-    cluster, opener, rows = Cluster(masters=3, executors=0), build_opener(ProxyHandler({})), []
+    cluster, rows = Cluster(masters=3, executors=0), []
     history.write({address: cluster.data_dir(name) / "raft" for name, address in cluster.addresses.items()}, 100_000)
     with cluster:
         leader = cluster.wait_leader()
         for path, most in GOALS_MS.items():
             before_s = cpu_s([cluster.pid(leader)])
             for _ in range(REQUESTS):
-                with opener.open(f"http://{cluster.http_addresses[leader]}{path}") as answer:
-                    answer.read()
+                cluster.get(leader, path)
             each_ms = (cpu_s([cluster.pid(leader)]) - before_s) / REQUESTS * 1_000
             rows.append((f"GET {path}, 100,000 jobs: ms of CPU", each_ms, most))
     return rows

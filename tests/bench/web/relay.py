@@ -35,7 +35,7 @@ def measure() -> list[tuple[str, float, float]]:
 
         def http(query: str) -> int:
             with closing(HTTPConnection(cluster.http_addresses["m1"])) as connection:
-                connection.request("GET", f"/api/v1/jobs/{job.id}/logs?{query}")
+                connection.request("GET", f"/api/v1/jobs/{job.id}/logs?{query}", headers=dict(cluster.metadata()))
                 response = connection.getresponse()
                 time.sleep(PAUSE_S)
                 return sum(map(len, iter(partial(response.read, 1 << 20), b"")))

@@ -14,15 +14,16 @@ from msgspec import json
 
 from tests.event_stream import cells, parse
 from tests.unit.sched import test_machine
-from tests.unit.sched.support import Cluster
+from tests.unit.sched.support import POLICY, Cluster
 from tiflow.master import change_reader, changes, feed
 from tiflow.master.slices import next_turn
 from tiflow.master.views import executor_info, job_info
-from tiflow.sched.commands import ExpireExecutor
+from tiflow.sched.commands import CancelJob, DeleteArchived, DeleteJob, ExpireExecutor, SetProject, SubmitJob
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import TaskState
+from tiflow.sched.model import ArchivedJob, TaskState
 from tiflow.sched.state import State
 from tiflow.sched.views import task_states
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.web.engine import job_view
 
 EXECUTOR_FIELDS = ("state", "running", "incarnation", "drain")
@@ -100,7 +101,7 @@ async def follow(log: list[bytes], random: Random) -> None:
     copy, cursor, has_forgotten = {}, 0, set()
     while cursor < max(lists_at):
         master, other = random.sample(masters, 2)
-        stream = master.feed.subscribe(frozenset(topics), cursor)
+        stream = master.feed.subscribe(frozenset(topics), cursor, ())
         for left in reversed(range(random.randint(2, 8))):
             if other.applied > master.applied and random.random() < 0.05:
                 master.machine.restore(b"".join(other.machine.snapshot()))
@@ -147,9 +148,9 @@ def test_the_copy_of_a_client_equals_the_state_after_each_message(monkeypatch: p
     run_state_machine_as_test(Commands, settings=settings(test_machine.TestMachine.settings, max_examples=examples))
 
 
-def first_message(master: Master, topic: str, after: int) -> dict[str, Any]:
+def first_message(master: Master, topic: str, after: int, projects: tuple[str, ...] = ()) -> dict[str, Any]:
     async def read() -> bytes:
-        stream = master.feed.subscribe(frozenset([topic]), after)
+        stream = master.feed.subscribe(frozenset([topic]), after, projects)
         await anext(stream)
         return await anext(stream)
 
@@ -195,10 +196,30 @@ def test_only_changed_chunks_are_sent_and_forgotten_executors_are_deleted():
     assert {"deleted_executor": old.uid} in first_message(master, "executors", after)["data"]
 
 
+def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
+    master = Master((cluster := Cluster()).log)
+    for name in ("red", "blue"):
+        cluster.apply(SetProject(name))
+    group = GroupSpec("g", Command(("true",)), retry=POLICY)
+    for id, project in (("own", "blue"), ("moved", "blue"), ("gone", "red"), ("moved", "red")):
+        cluster.apply(SubmitJob(JobSpec(id, (group,), project=project), id + project, cluster.now_ms))
+        if (id, project) in (("moved", "blue"), ("gone", "red")):
+            cluster.replies(CancelJob(id), DeleteJob(id))
+
+    own, moved = sorted(first_message(master, "jobs", 0, ("blue",))["data"], key=list, reverse=True)
+
+    assert (own["job"]["id"], moved) == ("own", {"deleted_job": "moved"})
+    assert first_message(master, "grid:moved/g", 0, ("blue",))["data"][0]["grid"]["total"] == 0
+    assert first_message(master, "grid:gone/g", 0, ("blue",))["data"] is None
+    after = cluster.state.revision
+    cluster.apply(DeleteArchived((), (ArchivedJob("archived", 99, "Finished"),)))
+    assert [first_message(master, "jobs", after, own)["event"] for own in ((), ("blue",))] == ["changes", "reset"]
+
+
 def test_other_readers_do_not_wait_behind_all_subscribers():
     async def served_before_a_list() -> int:
         reader = change_reader.ChangeReader(Machine(), Master([])._archived)
-        reads = [asyncio.create_task(reader.read(frozenset(["jobs"]), 0)) for _ in range(200)]
+        reads = [asyncio.create_task(reader.read(frozenset(["jobs"]), 0, ())) for _ in range(200)]
         await asyncio.sleep(0)
         await next_turn()
         served = sum(read.done() for read in reads)

@@ -89,5 +89,5 @@ async def test_each_part_of_results_and_logs_waits_for_its_turn():
 @pytest.mark.parametrize(("path", "is_open"), [("/metrics", True), ("/metrics/jobs", False)])
 async def test_other_sites_cannot_read_the_ids_of_jobs_from_metrics(path: str, is_open: bool):
     scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"evil.example")]}
-    await Guard(app := AsyncMock(), (), None)(scope, AsyncMock(), AsyncMock())
+    await Guard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
     assert app.called == is_open

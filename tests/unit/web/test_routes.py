@@ -7,7 +7,7 @@ from tiflow.web import openapi
 from tiflow.web.routes import ROUTES
 
 PAGE = Path(__file__).parents[3] / "docs" / "rest.md"
-HEAD = "| route | what it does | query | body | further errors |\n|---|---|---|---|---|\n"
+HEAD = "| route | role | what it does | query | body | further errors |\n|---|---|---|---|---|---|\n"
 
 
 def current_page() -> str:
@@ -18,7 +18,8 @@ def current_page() -> str:
     for route in ROUTES:
         body = "[a job](#submit-a-job)" if isinstance(route.body, tuple) else names(route.body)
         errors = ", ".join(map(str, route.errors))
-        text += f"| `{route.method} {route.path}` | {route.summary} | {names(route.query)} | {body} | {errors} |\n"
+        cells = f"`{route.method} {route.path}`", route.role, route.summary, names(route.query), body, errors
+        text += f"| {' | '.join(cells)} |\n"
     return text
 
 

@@ -98,23 +98,15 @@ class Monitoring:
             return None
 
     def readiness(self) -> dict[str, Any]:
-        """A master is ready if it knows a leader and has caught up."""
+        """A master is ready if it knows a leader and has caught up. Strangers can read this, so it names nothing."""
         node, metadata, problem = self._raft.status(), self._metadata(), ""
         if node.leader is None:
-            problem = f"no leader is known ({node.role}, term {node.term})"
+            problem = "no leader is known"
         elif metadata.get("state") == "restoring":
             problem = "restoring jobs from the metadata database"
         elif node.commit_index - node.applied_index > READY_LAG_MAX:
-            problem = f"applied {node.applied_index} of {node.commit_index} entries"
-        return {
-            "ready": not problem,
-            "reason": problem or f"{node.role} in term {node.term}",
-            "name": node.name,
-            "role": node.role,
-            "term": node.term,
-            "leader": node.leader,
-            "metadata": metadata,
-        }
+            problem = "applying the log"
+        return {"ready": not problem, "reason": problem or "a leader is known"}
 
     async def scrape(self) -> str:
         page, state, leader = Page(), self._machine.state, self._leader()

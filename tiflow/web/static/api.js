@@ -1,12 +1,13 @@
 // Requests, and answers that stay current.
-import { signal, useLayoutEffect, useMemo, useRef } from "./vendor/preact.js";
-import { cursor, isLive, isVisible, listen } from "./live.js";
+import { computed, signal, useLayoutEffect, useMemo, useRef } from "./vendor/preact.js";
+import { cursor, isLive, isVisible, listen, refusal } from "./live.js";
 import { setClock } from "./format.js";
-import { withQuery } from "./route.js";
+import { SESSION, withQuery, withSession } from "./route.js";
 
 const TIMEOUT_MS = 10000;
 const POLL_MS = 5000;
 const BURST = 4; // reloads that may follow each other without a pause
+const ROLES = ["viewer", "submitter", "operator", "admin"];
 const PAUSE_FACTOR = 20; // after these, a view uses at most 5 % of the time of a master
 
 /** Masters decode a slash before they choose the route, so it is replaced by a sign that no name has. */
@@ -16,12 +17,30 @@ export const urlOf = (path) => withQuery(`api/v1/${path}`, { consistency: "avail
 
 /** Throws an Error with `status`, which is 0 if no master has answered. */
 export async function request(url, options = {}) {
-  const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => null);
+  const limit = { signal: AbortSignal.timeout(TIMEOUT_MS) };
+  const response = await fetch(withSession(url), { ...limit, ...options }).catch(() => null);
   if (response?.ok) return response;
   const body = await response?.json().catch(() => null);
   const message = body?.message?.replace(/[;.] GET \/api.*/, "").replaceAll("`", ""); // without advice for programs
   const silence = `the master does not answer${options.method ? "; it may have made the change" : ""}`;
+  if (response?.status === 401 && url !== "login") refusal.value = message ?? "refused";
   throw Object.assign(new Error(message ?? silence), { status: body?.code ? response.status : 0 });
+}
+
+// Each change of the session reloads all tabs, so that none keeps the data of the previous user.
+addEventListener("storage", ({ key }) => key === SESSION && location.reload());
+
+export async function logIn(token) {
+  if (!/^[\w.-]+$/.test(token)) throw new Error("this is not a token; it has the form tf_ID_SECRET");
+  const response = await request("login", { method: "POST", headers: { authorization: `Bearer ${token}` } });
+  localStorage.setItem(SESSION, (await response.json()).session_key);
+  location.reload();
+}
+
+export async function logOut() {
+  localStorage.removeItem(SESSION); // this ends the session even if no master answers
+  await request("logout", { method: "POST" }).catch(() => null);
+  location.reload();
 }
 
 /** Whether a request would fail in the same way if it were repeated. */
@@ -177,3 +196,8 @@ export const overview = new Source("overview", {
   },
 });
 overview.start();
+
+export const caller = computed(() => overview.state.value.data?.caller);
+const rank = computed(() => ROLES.indexOf(caller.value?.role));
+/** Whether the user has this role or a higher one. It only hides what the masters would refuse. */
+export const hasRole = (role) => rank.value >= ROLES.indexOf(role);

@@ -1,9 +1,9 @@
 // The frame of all pages: navigation, health, settings and keys.
 import { computed, effect, html, render, signal, useErrorBoundary } from "./vendor/preact.js";
-import { overview } from "./api.js";
+import { caller, logOut, overview } from "./api.js";
 import { bytes, capital, duration, now, theme, timeOfDay, timeParts, zone } from "./format.js";
-import { isLive } from "./live.js";
-import { href, route } from "./route.js";
+import { isLive, showsLogin } from "./live.js";
+import { href, route, sessionKey } from "./route.js";
 import { Empty, Icon, Loading, State, dialog, toast, toneOf } from "./ui.js";
 
 const PAGES = ["overview", "jobs", "executors", "masters", "schedules", "projects"];
@@ -23,6 +23,7 @@ const NoSuchPage = () => html`<${Empty} title="There is no such page"><a href="#
 
 const moduleName = computed(() => {
   const { page, name } = route.value;
+  if (showsLogin.value) return "login";
   if (name && DETAILS.has(page)) return DETAILS.get(page);
   return [...PAGES, "api"].includes(page) ? `pages/${page}` : "";
 });
@@ -117,7 +118,8 @@ const health = computed(() => troubles.value[0]?.state ?? (overview.state.value.
 effect(() => {
   const { page, name } = route.value;
   const mark = ["healthy", "connecting"].includes(health.value) ? "" : `(${health.value}) `;
-  document.title = `${mark}${name || capital(page)} · ${CLUSTER || "tiflow"}`;
+  const title = showsLogin.value ? "Log in" : mark + (name || capital(page));
+  document.title = `${title} · ${CLUSTER || "tiflow"}`;
 });
 moduleName.subscribe(() => scrollTo(0, 0));
 effect(() => {
@@ -173,16 +175,21 @@ function describeUpdates() {
   return isLive.value === false ? "Every 5 s" : "Live";
 }
 
+const Fact = ({ name, value }) => html`<p>${name} <b title=${value}>${value}</b></p>`;
+const Caller = ({ name, role, projects }) =>
+  html`<${Fact} name="You" value="${name}, ${role}" />
+    ${projects?.length > 0 && html`<${Fact} name="Projects" value=${projects.join(", ")} />`}`;
+
 function Settings() {
-  const caller = overview.state.value.data?.caller;
   const [, , zoneName] = timeParts(Date.now());
   const zones = { local: zone.value === "utc" ? "Local" : `Local (${zoneName})`, utc: "UTC" };
   return html`<footer>
     <${Choice} label="Time" setting=${zone} options=${zones} />
     <${Choice} label="Theme" setting=${theme} options=${{ system: "System", light: "Light", dark: "Dark" }} />
     <p>Updates <b>${describeUpdates()}</b></p>
-    ${caller && html`<p>You <b>${caller.name}, ${caller.role}</b></p>`}
+    ${caller.value && html`<${Caller} ...${caller.value} />`}
     <button onClick=${() => openDialog("Keys")}>Keys <kbd>?</kbd></button>
+    ${sessionKey && html`<button onClick=${logOut}>Log out</button>`}
   </footer>`;
 }
 
@@ -219,6 +226,7 @@ const KEY_ACTIONS = {
 
 addEventListener("keydown", (event) => {
   const target = /** @type {HTMLElement} */ (event.target);
+  if (showsLogin.value) return;
   if (event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented || dialog.value) return;
   if (target.matches("input:not([type=checkbox]), select")) {
     if (event.key === "Escape") target.blur();
@@ -237,7 +245,13 @@ new MutationObserver(() => {
   }
 }).observe(document.body, { childList: true, subtree: true });
 
-render(
-  html`<${Navigation} /><main><${Banners} /><${View} /><${Overlays} /></main><${Settings} />`,
-  document.getElementById("app"),
-);
+/** Without a session, the first answer tells whether the browser must log in. */
+const isUndecided = computed(() => !sessionKey && !overview.state.value.data && !overview.state.value.error);
+
+function App() {
+  if (showsLogin.value) return html`<${views.value.login ?? Loading} cluster=${CLUSTER} />`;
+  if (isUndecided.value) return html`<${Loading} />`;
+  return html`<${Navigation} /><main><${Banners} /><${View} /><${Overlays} /></main><${Settings} />`;
+}
+
+render(html`<${App} />`, document.getElementById("app"));

@@ -1,5 +1,6 @@
 // Every change goes through a dialog, which names what it affects and shows the outcome.
 import { html, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
+import { hasRole } from "./api.js";
 import { capital } from "./format.js";
 import { dialog, toast } from "./ui.js";
 
@@ -79,6 +80,7 @@ export function confirm(question) {
   dialog.value = html`<${Confirm} key=${key} requestKey=${key} ...${question} />`;
 }
 
-/** `of` names the object for screen readers, where each row has the same button. */
-export const Action = ({ text, of = "", onClick }) =>
+/** `needs` is a role. `of` names the object for screen readers, where each row has the same button. */
+export const Action = ({ needs, text, of = "", onClick }) =>
+  hasRole(needs) &&
   html`<button class="button" aria-label=${of ? `${text} ${of}` : null} onClick=${onClick}>${text}…</button>`;

@@ -1,7 +1,7 @@
 // One stream of events for all visible tabs: a browser opens only six connections to a host. The tab that has the
 // lock passes the events on. Locks need HTTPS or localhost; elsewhere each visible tab has a stream of its own.
-import { effect, signal } from "./vendor/preact.js";
-import { withQuery } from "./route.js";
+import { computed, effect, signal } from "./vendor/preact.js";
+import { route, withQuery, withSession } from "./route.js";
 
 const ANNOUNCE_MS = 5000;
 const SILENT_MS = 20000; // a master sends its status every 15 s
@@ -9,8 +9,13 @@ const RETRY_MS = 500;
 const TOPICS_MAX = 32;
 const NAME = `tiflow ${new URL(".", location.href).pathname}`;
 
-export const isVisible = signal(!document.hidden);
-document.addEventListener("visibilitychange", () => (isVisible.value = !document.hidden));
+/** Why a master has refused the browser; empty if none has. */
+export const refusal = signal("");
+export const showsLogin = computed(() => Boolean(refusal.value) || route.value.page === "login");
+const isHidden = signal(document.hidden);
+document.addEventListener("visibilitychange", () => (isHidden.value = document.hidden));
+/** Whether the pages with data are on the screen. Otherwise nothing is read. */
+export const isVisible = computed(() => !isHidden.value && !showsLogin.value);
 /** Whether events arrive; null until that is known. */
 export const isLive = signal(null);
 /** The revision up to which they have arrived. */
@@ -81,7 +86,7 @@ function fail() {
 function open() {
   close();
   const after = cursor || "";
-  source = new EventSource(withQuery("api/v1/events", { topic: topics.slice(0, TOPICS_MAX), after }));
+  source = new EventSource(withSession(withQuery("api/v1/events", { topic: topics.slice(0, TOPICS_MAX), after })));
   source.onerror = fail;
   timer = setTimeout(fail, SILENT_MS);
   let isFirst = true;

@@ -21,6 +21,14 @@ export function withQuery(path, values = {}) {
   return query ? path + separator + query : path;
 }
 
+/** The cookie of a session is useless without this key, which pages on other ports cannot read. */
+export const SESSION = `session ${new URL(".", location.href).pathname}`;
+export let sessionKey = "";
+try {
+  sessionKey = localStorage.getItem(SESSION) ?? "";
+} catch {} // storage is disabled
+export const withSession = (url) => withQuery(url, { session_key: sessionKey });
+
 export const href = (page, name = "", query = {}) =>
   withQuery(`#/${page}${name && `/${encodeURIComponent(name)}`}`, query);
 export const taskHref = (job, group, task, attempt = "") => href("jobs", job, { tab: "logs", group, task, attempt });

@@ -98,6 +98,7 @@ export function Copy({ text, name = text }) {
 /** The link of a row, which j and k select. */
 export const Name = ({ href, text }) =>
   html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
+export const CURL = 'curl --oauth2-bearer "$TIFLOW_TOKEN"';
 export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;
 export const Note = ({ children }) =>
   children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;

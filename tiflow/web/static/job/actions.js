@@ -87,7 +87,8 @@ export const noSelection = (query) => ({ selected: "", ...(query.until && { unti
 export const Orders = ({ jobs, isList = false }) =>
   ORDERS.map((one) => {
     const affected = jobs.filter((job) => one.states.includes(job.state));
-    return affected.length > 0 && html`<${Action} text=${one.verb} onClick=${() => order(one, affected, isList)} />`;
+    const onClick = () => order(one, affected, isList);
+    return affected.length > 0 && html`<${Action} needs="submitter" text=${one.verb} onClick=${onClick} />`;
   });
 
 function retry(job) {
@@ -130,8 +131,8 @@ export function JobActions({ job }) {
   const isPool = job.type === "pool";
   const canRetry = !isPool && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state);
   return html`
-    ${canRetry && html`<${Action} text="Retry" onClick=${() => retry(job)} />`}
-    ${!isPool && html`<${Action} text="Clone" onClick=${() => clone(job)} />`}
+    ${canRetry && html`<${Action} needs="submitter" text="Retry" onClick=${() => retry(job)} />`}
+    ${!isPool && html`<${Action} needs="submitter" text="Clone" onClick=${() => clone(job)} />`}
     <${Orders} jobs=${[job]} />`;
 }
 

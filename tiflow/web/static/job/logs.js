@@ -4,7 +4,7 @@ import { isFinal, pathOf, request, urlOf, useData } from "../api.js";
 import { Chips, Field, Toggle } from "../controls.js";
 import { bytes, capital, duration, plural, sum } from "../format.js";
 import { isVisible } from "../live.js";
-import { countIn, here, withQuery } from "../route.js";
+import { countIn, here, withQuery, withSession } from "../route.js";
 import { Output, Terminal, linesOf } from "../terminal.js";
 import { Command, Empty, Loading, Note, State, Table, Time, loaded } from "../ui.js";
 import { GroupSelect, NoTasks, executorLink, useGroup } from "./tasks.js";
@@ -211,7 +211,8 @@ function Task({ job, group, index, query }) {
         <${Field} name="find" label="Find lines" />
         <${Toggle} name="follow" label="Follow" />
         <${Toggle} name="wrap" label="Wrap" />
-        <a class="button last" href=${urlOf(path)} download="${job.id}-${group.name}-${index}.log">Download</a>
+        <a class="button last" href=${withSession(urlOf(path))}
+          download="${job.id}-${group.name}-${index}.log">Download</a>
       </div>
       <${Log} key=${path} path=${path} query=${query} attempt=${attempt} />`;
   });

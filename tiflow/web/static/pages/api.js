@@ -3,7 +3,8 @@ import { html, useEffect, useState } from "../vendor/preact.js";
 import { request } from "../api.js";
 import { Field } from "../controls.js";
 import { capital } from "../format.js";
-import { Command, Heading, Section, loaded } from "../ui.js";
+import { withSession } from "../route.js";
+import { CURL, Command, Heading, Section, loaded } from "../ui.js";
 
 const SECTIONS = ["jobs", "schedules", "projects", "executors"]; // other tags are listed under "cluster"
 
@@ -71,7 +72,7 @@ const Types = ({ of, schemas }) =>
 
 function curlCommand({ method, path, requestBody }, schemas) {
   const url = new URL(`.${path.replace(/{(\w+)}/g, (_, name) => name.toUpperCase())}`, location.href);
-  const command = method === "GET" ? `curl ${url}` : `curl -X ${method} ${url}`;
+  const command = method === "GET" ? `${CURL} ${url}` : `${CURL} -X ${method} ${url}`;
   if (!requestBody) return command;
   const [type] = typesIn(requestBody);
   return `${command} --json '${JSON.stringify(schemas[type].examples?.[0] ?? {})}'`;
@@ -118,7 +119,7 @@ export default function Api({ query }) {
   }, []);
   return html`<${Heading} title="REST API">
       <${Field} name="q" label="Filter routes" />
-      <a class="button" href="openapi.json">openapi.json</a>
+      <a class="button" href=${withSession("openapi.json")}>openapi.json</a>
     <//>
     ${loaded(answer, (openapi) => html`<${Reference} openapi=${openapi} filter=${query.q} />`)}`;
 }

@@ -1,6 +1,6 @@
 // One executor: its load, its tasks and its own log.
 import { html } from "../vendor/preact.js";
-import { pathOf, send, useData } from "../api.js";
+import { hasRole, pathOf, send, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { Pager } from "../controls.js";
 import { absolute, bytes, capital, duration, number, plural } from "../format.js";
@@ -108,7 +108,7 @@ function Details({ one, query }) {
       <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since its renewal<//>
     </dl>
     <nav class="tabs" aria-label="Executor">
-      ${["", "log"].map(tabLink)}
+      ${(hasRole("admin") ? ["", "log"] : [""]).map(tabLink)}
       <${Command} text="tiflow executor list" />
     </nav>
     <${query.tab === "log" ? Log : Tasks} name=${one.name} query=${query} />`;
@@ -119,7 +119,7 @@ export default function Executor({ name, query }) {
   const one = answer.data;
   const toggleDrain = () => (one.drain ? undrain(one) : drain(one));
   return html`<${Heading} parent="executors" title=${name} state=${one && stateOf(one)}>
-      ${one && html`<${Action} text=${one.drain ? "Undrain" : "Drain"} onClick=${toggleDrain} />`}
+      ${one && html`<${Action} needs="operator" text=${one.drain ? "Undrain" : "Drain"} onClick=${toggleDrain} />`}
     <//>
     ${loaded(answer, () => html`<${Details} one=${one} query=${query} />`)}`;
 }

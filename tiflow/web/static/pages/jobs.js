@@ -1,6 +1,6 @@
 // Find a job, see which ones are stuck, and act on several.
 import { html } from "../vendor/preact.js";
-import { get, useData } from "../api.js";
+import { get, hasRole, useData } from "../api.js";
 import { Chips, Field, Pager, Select, unseen } from "../controls.js";
 import { absolute, capital, now, number, plural, sum } from "../format.js";
 import { Orders, merged, noSelection } from "../job/actions.js";
@@ -115,8 +115,9 @@ function List({ query, list }) {
       <input type="checkbox" checked=${checked} onChange=${onChange} />${unseen(`Select ${label}`)}
     </label>`;
   };
+  const boxes = [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])];
   const columns = [
-    [box("all on this page", list.jobs), "check", (job) => box(job.id, [job])],
+    ...(hasRole("submitter") ? [boxes] : []),
     ...JOB_COLUMNS.slice(0, 3),
     ["Failed", "w1 number wide error", (job) => countsOf(job).failed > 0 && number(countsOf(job).failed)],
     ["Waits for", "w5 muted wide wrap small", reasonCell],

@@ -66,7 +66,11 @@ function Master({ one, leader }) {
     </div>
     <${Facts} rows=${factsOf(one, leader)} />
     ${trouble && html`<p class="error">${capital(trouble)}</p>`}
-    ${canLead && html`<${Action} text="Hand over" of="to ${one.name}" onClick=${() => handOver(one, leader)} />`}
+    ${
+      canLead &&
+      html`<${Action} needs="operator" text="Hand over" of="to ${one.name}"
+      onClick=${() => handOver(one, leader)} />`
+    }
   </li>`;
 }
 
@@ -97,7 +101,7 @@ function Cards({ masters }) {
 export default function Masters() {
   const answer = useData("masters", { topics: ["revision"], everyMs: 2000 });
   return html`<${Heading} title="Masters" command="tiflow raft status">
-      <${Action} text="Snapshot" onClick=${snapshot} />
+      <${Action} needs="admin" text="Snapshot" onClick=${snapshot} />
     <//>
     ${loaded(answer, ({ masters }) => html`<${Cards} masters=${masters} /><${Leaders} masters=${masters} />`)}`;
 }

@@ -1,10 +1,11 @@
 // Is the cluster healthy, is work going through, and what needs attention?
 import { html, useEffect } from "../vendor/preact.js";
-import { overview, pathOf, useData } from "../api.js";
+import { hasRole, overview, pathOf, useData } from "../api.js";
 import { duration, number, percent, plural, sum, timeOfDay } from "../format.js";
 import { href } from "../route.js";
 import {
   Bar,
+  CURL,
   Empty,
   Heading,
   Icon,
@@ -144,9 +145,11 @@ export const JOB_COLUMNS = [
 ];
 
 export function NoJobs() {
-  const command = `curl ${new URL("api/v1/jobs", location.href)} --json '{"argv": ["sleep", "1"], "count": 50}'`;
+  if (!hasRole("submitter")) return html`<${Empty} title="There are no jobs">They appear here when they start.<//>`;
+  const command = `${CURL} ${new URL("api/v1/jobs", location.href)} --json '{"argv": ["sleep", "1"], "count": 50}'`;
   return html`<${Empty} title="Run your first job" command=${command}>
-    Paste this into a terminal and watch this page, or use <code>tiflow job run FILE</code>.<br />
+    Put your token into <code>TIFLOW_TOKEN</code> and paste this into a terminal, or use
+    ${" "}<code>tiflow job run FILE</code>.<br />
     A pool of the Python client is listed only while it is open.
   <//>`;
 }

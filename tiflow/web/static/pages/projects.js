@@ -43,7 +43,8 @@ const ofQuota = (used, quota) =>
 const share = (tone, part, total) =>
   html`<${Meter} parts=${{ [tone]: part }} total=${total}>${percent(part, total)}<//>`;
 const weightOf = (project) => (project.running || project.waiting ? project.weight : 0);
-const editButton = (project) => html`<${Action} text="Edit" of=${project.name} onClick=${() => edit(project)} />`;
+const editButton = (project) =>
+  html`<${Action} needs="operator" text="Edit" of=${project.name} onClick=${() => edit(project)} />`;
 
 const OnlyOneProject = () =>
   html`<${Empty} title="Share the cluster between teams" command="tiflow project set research --weight 2">

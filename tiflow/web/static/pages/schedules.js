@@ -46,7 +46,7 @@ function Ticks({ name, next_at_ms }) {
 function Schedule(one) {
   const [last] = one.runs;
   const button = (verb) =>
-    html`<${Action} text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
+    html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
     <div>
       <${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} />

@@ -1,0 +1,80 @@
+"""The session of the dashboard: a token in two halves, so that any master accepts it and none has to store it.
+
+Browsers send a cookie to all ports of a host, so also to the servers of other users. Therefore the cookie has the
+token only in encrypted form. The page keeps the key in its local storage, which is separate for each port, and adds
+it to each request. The key is in the query, because event streams and downloads cannot have headers.
+"""
+
+import hashlib
+import os
+import re
+
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from tiflow.errors import InvalidArgument
+from tiflow.security import tokens
+from tiflow.web.errors import error_response
+
+_KEY = re.compile(rb"(?:^|&)session_key=([0-9a-f]{64})$")
+
+
+def session_routes() -> list[Route]:
+    """They are next to the page, so the default path of the cookie fits, also behind a proxy."""
+    return [Route("/login", _log_in, methods=["POST"]), Route("/logout", _log_out, methods=["POST"])]
+
+
+def take_token(request: HTTPConnection) -> str:
+    """Return the token in the header or in the session; "" if there is none. Removes the key from the query."""
+    query = request.scope["query_string"]
+    if not (key := _KEY.search(query)):
+        return _bearer(request)
+    request.scope["query_string"] = query[: key.start()]
+    try:
+        sealed = bytes.fromhex(request.cookies.get(_cookie_name(request), ""))
+    except ValueError:
+        sealed = b""
+    return _bearer(request) or _crypt(sealed, key[1]).decode(errors="replace")
+
+
+async def _log_in(request: Request) -> Response:
+    """The gate has checked the token."""
+    try:
+        token = tokens.checked(_bearer(request), "Authorization")
+    except InvalidArgument as error:
+        return error_response(error)
+    key = os.urandom(32).hex()
+    response = JSONResponse({"session_key": key})
+    return _with_cookie(response, request, _crypt(token.encode(), key.encode()).hex())
+
+
+async def _log_out(request: Request) -> Response:
+    return _with_cookie(JSONResponse({}), request, "")
+
+
+def _with_cookie(response: Response, request: Request, value: str) -> Response:
+    is_secure = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
+    max_age = None if value else 0
+    response.set_cookie(
+        _cookie_name(request), value, max_age, path=None, secure=is_secure, httponly=True, samesite="strict"
+    )
+    return response
+
+
+def _cookie_name(request: HTTPConnection) -> str:
+    """With the port, so that clusters on one host do not replace each other's cookies."""
+    port = re.search(r":([0-9]{1,5})$", request.headers.get("host", ""))
+    return f"tiflow-{port[1]}" if port else "tiflow"
+
+
+def _bearer(request: HTTPConnection) -> str:
+    """Other schemes are ignored: they are for a proxy."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def _crypt(data: bytes, key: bytes) -> bytes:
+    """Encrypt or decrypt. A key is used for one token, and a changed cookie is only a wrong token."""
+    pad = hashlib.shake_256(key).digest(len(data))
+    return (int.from_bytes(data) ^ int.from_bytes(pad)).to_bytes(len(data))

@@ -1,0 +1,50 @@
+// The page that replaces all others while the master does not accept the browser.
+import { html, useEffect, useState } from "./vendor/preact.js";
+import { logIn } from "./api.js";
+import { capital } from "./format.js";
+import { refusal } from "./live.js";
+import { route, sessionKey } from "./route.js";
+import { Command, Note } from "./ui.js";
+
+const Sources = () =>
+  html`<dl>
+    <dt>On your own machine</dt>
+    <dd>Open the dashboard address that <code>tiflow dev</code> has printed.</dd>
+    <dt>In a new cluster</dt>
+    <dd>Each master has a token in the file <code>admin-token</code> in its data directory.</dd>
+    <dt>From an administrator</dt>
+    <dd><${Command} text="tiflow token create NAME --role viewer" /></dd>
+  </dl>`;
+
+export default function Login({ cluster }) {
+  const [{ isBusy, error }, setState] = useState({});
+  const { page, query } = route.value;
+  const attempt = (token) => {
+    setState({ isBusy: true });
+    logIn(token.trim()).catch(({ message }) => setState({ error: capital(message) }));
+  };
+  useEffect(() => {
+    if (page !== "login") return;
+    history.replaceState(null, "", "#/"); // the token must not stay in the address
+    if (query.token) attempt(query.token);
+  }, [query]);
+  const submit = (event) => {
+    event.preventDefault();
+    if (!isBusy) attempt(event.target.token.value);
+  };
+  const hasEnded = sessionKey && refusal.value && !error;
+  const reason = /expired|revoked/.test(refusal.value) ? `: ${refusal.value}` : "";
+  return html`<main class="login">
+    <p class="brand"><img src="static/icon.svg" alt="" />tiflow <span>${cluster}</span></p>
+    <div class="card">
+      <form onSubmit=${submit}>
+        <h1>Log in</h1>
+        <${Note}>${hasEnded && `Your session has ended${reason}.`}<//>
+        <label>Token<input name="token" type="password" placeholder="tf_…" required autofocus /></label>
+        ${error && html`<p class="error" role="alert">${error}</p>`}
+        <button class="button primary run" aria-disabled=${isBusy}>Log in</button>
+      </form>
+      <section><h2>Where to find a token</h2><${Sources} /></section>
+    </div>
+  </main>`;
+}
