@@ -326,12 +326,13 @@ def test_open_pages_follow_the_deaths_of_an_executor_the_leader_and_all_masters(
 
 def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(browser: Browser, http: Http):
     first, second = (http("POST", "tokens", {"name": "guest", "role": "viewer"}) for _ in range(2))
-    http("POST", "jobs", WAITS | {"id": "watched"})
+    http("PUT", "secrets/default/db", {"value": "hunter2"})
+    http("POST", "jobs", WAITS | {"id": "watched", "secrets": {"PASSWORD": "default/db"}})
     with proxy([http.address]) as url, browser.new_context(viewport=DESKTOP) as context:
         person, other = Person(context.new_page(), url), Person(context.new_page(), url)
 
         def enter(token: str) -> None:
-            person.main.get_by_label("Token").fill(token)
+            person.main.get_by_label("Token", exact=True).fill(token)
             person.presses("Enter")
 
         person.opens("jobs/watched", "Log in*admin-token")
@@ -340,7 +341,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
         person.sees("The token is wrong")
         person.finds_it_accessible()
         enter(first["token"])
-        person.sees("watched Waiting")
+        person.sees("watched Waiting*secrets default/db")
         other.sees("Slots in use")
         assert first["token"] not in str(context.storage_state())
         for view in ("jobs/watched", "jobs", "executors/e1", "masters", "projects"):

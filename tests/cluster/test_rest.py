@@ -12,6 +12,9 @@ from typing import Any, Self
 import pytest
 
 from tests.cluster.harness import Cluster, eventually
+from tiflow.rpc import certificates
+from tiflow.rpc.tls import Tls
+from tiflow.security.principal import UNVERIFIED, Principal
 from tiflow.web.route import PREFIX
 from tiflow.web.routes import ROUTES
 
@@ -227,6 +230,22 @@ def test_other_sites_can_use_no_route(http: Http):
         http("PUT", "projects/own", {}, host=host, origin=f"https://{host}", sec_fetch_site="same-origin")
 
 
+@pytest.mark.parametrize("tls", [False, True])
+def test_old_callers_work_until_a_proof_is_required(new_cluster, tls: bool):
+    cluster = new_cluster(masters=1, executors=0, tls=tls, master_config={"security": {"accept-old-callers": True}})
+    old = prometheus = Http(address := cluster.http_addresses["m1"])
+    if tls:
+        certificate = Tls(*certificates.issue(cluster.certificates, Principal(UNVERIFIED, "old"), [], days=1))
+        old = Http(address, certificate.context(server_side=False))
+        prometheus = Http(address, ssl.create_default_context(cafile=certificate.ca_path))
+        assert prometheus.send("GET", "jobs")[0] == 401
+
+    assert old("GET", "whoami").items() >= {"name": "old" if tls else "127.0.0.1", "role": "admin"}.items()
+    prometheus("GET", "/metrics")
+    cluster.client().require_auth()
+    assert [old.send("GET", "whoami")[0], prometheus.send("GET", "/metrics")[0]] == [401, 401]
+
+
 def test_every_route_answers_while_masters_are_dead(new_cluster):
     cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
     leader = cluster.wait_leader()
@@ -250,7 +269,7 @@ def test_every_route_answers_while_masters_are_dead(new_cluster):
     eventually(lambda: statuses() == healthy, within_s=20)
     cluster.kill(follower)
     answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
-    assert answered == {"masters", "raft", "raft/snapshot", "whoami"}
+    assert answered == {"masters", "raft", "raft/snapshot", "whoami", "audit"}
     assert "no quorum" in http("GET", "raft")["trouble"]
     eventually(lambda: "consistency=stale" in http.send("GET", "jobs")[1]["message"])
     assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]

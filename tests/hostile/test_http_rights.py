@@ -225,12 +225,36 @@ def test_a_session_needs_its_cookie_and_its_key_and_is_valid_on_all_masters(web:
     assert status(key, cookie) == 401
 
 
+def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
+    ops, token = web.cluster.tls, web.admin.tokens.create("audited", "submitter", projects=["red"])
+    assert web.send(ops, "PUT /api/v1/secrets/red/db", {"value": "hunter2"})[0] == 200
+    assert [one["name"] for one in json.loads(web.send(ops, "GET /api/v1/secrets")[1])["secrets"]] == ["red/db"]
+    assert web.send(ops, "DELETE /api/v1/secrets/red/db")[0] == 200
+    web.admin.run_job("fake", {}, id="member", project="red", selectors=["never"])
+    eventually(lambda: web.send(token, "GET /api/v1/jobs/member/master/x")[0] == 503)
+    for row in ("POST /login", "GET /api/v1/tokens", "PUT /api/v1/jobs/member/master/x"):
+        web.send(token, row)
+
+    own, leaders = (web.send(ops, f"GET /api/v1/audit?master={one}")[1] for one in ("", web.callers.leader))
+
+    lines = [line for line in map(json.loads, own.splitlines()) if line["principal"] == "audited"]
+    assert [(line["method"], line["outcome"], line["project"]) for line in lines] == [
+        ("POST /login", "OK", ""),
+        ("GET /api/v1/tokens", "PERMISSION_DENIED", ""),
+        ("PUT /api/v1/jobs/member/master/x", "HTTP_503", "red"),
+    ]
+    assert "PutSecret" in leaders
+    assert not re.search(f"hunter2|{token[-64:]}", own + leaders)
+
+
 def test_a_renewed_certificate_is_used_without_a_restart(web: Web):
     def shown() -> str:
         return ssl.get_server_certificate(("127.0.0.1", int(web.cluster.http_addresses["m1"].split(":")[1])))
 
     before = shown()
     paths = certificates.issue(web.cluster.certificates, named("m1"), ["127.0.0.1"], days=1)
-    assert (renewed := shown()) != before
+    renewed = shown()
+    assert renewed != before
     Path(paths.cert_path).write_text("")
     assert shown() == renewed, "a damaged file is not used"
+    Path(paths.cert_path).write_text(renewed)

@@ -221,6 +221,10 @@ RIGHTS: Final = {
     "GET /api/v1/tokens": _ADMINISTER,
     "POST /api/v1/tokens": _ADMINISTER,
     "POST /api/v1/tokens/{id}/revoke": _ADMINISTER,
+    "GET /api/v1/secrets": _ADMINISTER,
+    "PUT /api/v1/secrets/{project}/{name}": _ADMINISTER,
+    "DELETE /api/v1/secrets/{project}/{name}": _ADMINISTER,
+    "GET /api/v1/audit": _ADMINISTER,
 }
 
 

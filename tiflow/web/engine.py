@@ -147,6 +147,8 @@ def _masked(value: Any, name: str = "", depth: int = 0) -> Any:
     match value:
         case Struct():
             return {key: _masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
+        case dict() if name == "secrets":  # of a group: only names. In a config, this key is masked as a whole
+            return value
         case dict():
             return {
                 str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else _masked(one, str(key), depth)

@@ -20,6 +20,7 @@ _EXAMPLES = {
     "NewSchedule": {"name": "nightly", "cron": "30 1 * * *", "job": _JOB},
     "ScheduleSettings": {"cron": "30 1 * * *", "job": _JOB},
     "Bulk": {"action": "pause", "ids": ["example"]},
+    "SecretValue": {"value": "example"},
     "TokenSettings": {"name": "nightly", "role": "submitter", "ttl_ms": 86_400_000},
 }
 _PROOFS = {

@@ -10,8 +10,8 @@ from tiflow.clock import SystemClock
 from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
-from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo
-from tiflow.web import attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results, tokens
+from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
+from tiflow.web import access, attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 #: by the reply of a method: the type of the answer, and the function that makes it
@@ -121,8 +121,14 @@ ROUTES = (
           events.Subscription),
 
     direct("GET", "tokens", "List tokens", api.ListTokens, key="tokens"),
-    Route("POST", "tokens", "Create a token", tokens.create_token, tokens.NewToken, body=tokens.TokenSettings,
+    Route("POST", "tokens", "Create a token", access.create_token, access.NewToken, body=access.TokenSettings,
           errors=(404, 409, 429)),
     direct("POST", "tokens/{id}/revoke", "Revoke a token", api.RevokeToken, (409, 429)),
+    direct("GET", "secrets", "List secrets, without their values", api.ListSecrets, key="secrets"),
+    Route("PUT", "secrets/{project}/{name}", "Create or replace a secret", access.put_secret, SecretInfo,
+          body=access.SecretValue, errors=(409, 429)),
+    Route("DELETE", "secrets/{project}/{name}", "Delete a secret", access.delete_secret, Empty, errors=(409,)),
+    Route("GET", "audit", "Read the audit log of a master", access.read_audit, (results.LINES,), access.AuditQuery,
+          errors=(404,)),
 )
 # fmt: on

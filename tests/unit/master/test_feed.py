@@ -18,7 +18,16 @@ from tests.unit.sched.support import POLICY, Cluster
 from tiflow.master import change_reader, changes, feed
 from tiflow.master.slices import next_turn
 from tiflow.master.views import executor_info, job_info
-from tiflow.sched.commands import CancelJob, DeleteArchived, DeleteJob, ExpireExecutor, SetProject, SubmitJob
+from tiflow.sched.commands import (
+    FORMAT,
+    CancelJob,
+    DeleteArchived,
+    DeleteJob,
+    ExpireExecutor,
+    SetFormat,
+    SetProject,
+    SubmitJob,
+)
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ArchivedJob, TaskState
 from tiflow.sched.state import State
@@ -211,6 +220,7 @@ def test_a_client_gets_only_the_jobs_and_deletions_of_its_projects():
     assert (own["job"]["id"], moved) == ("own", {"deleted_job": "moved"})
     assert first_message(master, "grid:moved/g", 0, ("blue",))["data"][0]["grid"]["total"] == 0
     assert first_message(master, "grid:gone/g", 0, ("blue",))["data"] is None
+    cluster.apply(SetFormat(FORMAT))
     after = cluster.state.revision
     cluster.apply(DeleteArchived((), (ArchivedJob("archived", 99, "Finished"),)))
     assert [first_message(master, "jobs", after, own)["event"] for own in ((), ("blue",))] == ["changes", "reset"]

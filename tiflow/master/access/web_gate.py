@@ -28,6 +28,7 @@ class WebGate:
             await app(scope, receive, send)
             return
         principal, peer, status, is_audited = STRANGER, _peer(scope), 0, False
+        about = "", ""  # job and project
 
         async def send_and_note(message: Message) -> None:
             nonlocal status
@@ -42,18 +43,19 @@ class WebGate:
             right, scope[CALLER] = rights.check(principal, row), Caller(principal, peer)
             # the route reads the same state, because nothing waits in between
             if right.job and (job := self._state().jobs.get(scope["path_params"][right.job])):
+                about = job.id, job.spec.project
                 principal.check_sees(job.spec.project, f"job {job.id}")
             async with self._authenticator.while_valid(principal):
                 is_audited = right.is_audited
                 await app(scope, receive, send_and_note)
         except TiflowError as error:
             if isinstance(error, Unauthenticated | PermissionDenied | Throttled):
-                self._audit.record(principal, peer, row, error.code)
+                self._audit.record(principal, peer, row, error.code, *about)
             await (_break_off if status else error_response(error))(scope, receive, send)
         finally:
             if is_audited:
                 outcome = "CANCELLED" if not status else "OK" if status < 400 else f"HTTP_{status}"
-                self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome)
+                self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
 
     def note_other_site(self, scope: Scope) -> None:
         """Record a refusal by `Guard`. The path is left out, so that repeated refusals are equal."""

@@ -90,10 +90,12 @@ function Byline({ job, specs }) {
   const by = useData(pathOf("jobs", job.id, "events?page_size=1")).data?.events[0]?.by;
   const work = specs.length === 1 && (specs[0].work.argv?.join(" ") ?? specs[0].work.function);
   const labels = Object.entries(job.labels).map((pair) => pair.join("="));
+  const secrets = [...new Set(specs.flatMap((one) => Object.values(one.secrets ?? {})))].join(", ");
   return html`<p class="byline">
     ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
     <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
   </p>`;
 }

@@ -6,7 +6,7 @@ import { capital } from "../format.js";
 import { withSession } from "../route.js";
 import { CURL, Command, Heading, Section, loaded } from "../ui.js";
 
-const SECTIONS = ["jobs", "schedules", "projects", "executors"]; // other tags are listed under "cluster"
+const SECTIONS = ["jobs", "schedules", "projects", "executors", "tokens", "secrets"]; // other tags: "cluster"
 
 const nameOf = (reference) => reference.split("/").at(-1);
 const withCode = (text = "") => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));

@@ -1,0 +1,63 @@
+"""The routes for tokens, secrets and the audit log that do more than pass on a request."""
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Annotated, Literal
+
+from msgspec import Meta
+from msgspec.structs import asdict
+
+from tiflow.rpc import api
+from tiflow.security.tokens import TokenInfo, new_token, parse
+from tiflow.spec.views import SecretInfo
+from tiflow.web.results import LINES
+from tiflow.web.route import Call, Empty, Parameters, Stream
+
+
+class TokenSettings(Parameters, frozen=True):
+    name: Annotated[api.Text, Meta(description="of its user, for the history of jobs and the audit log")]
+    role: Literal["viewer", "submitter", "operator", "admin", "metrics"]
+    projects: Annotated[tuple[api.Text, ...], Meta(description="to which the role is limited; default: all")] = ()
+    ttl_ms: Annotated[int, Meta(ge=0, le=api.TTL_MS_MAX, description="0: it never expires")] = 0
+
+
+class NewToken(TokenInfo, frozen=True):
+    """`token` cannot be read again, because the masters keep only a digest of it."""
+
+    token: str = ""
+
+
+class SecretValue(Parameters, frozen=True):
+    value: Annotated[str, Meta(description="at most 32 KiB; no route returns it")]
+
+
+class AuditQuery(Parameters, frozen=True):
+    master: Annotated[api.Text, Meta(description="`address` in `GET masters`; default: the one that you ask")] = ""
+    since_ms: Annotated[api.Count, Meta(description="a time; the answer may begin before it")] = 0
+
+
+async def create_token(call: Call) -> NewToken:
+    token = new_token()
+    return NewToken(**asdict(await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))), token=token)
+
+
+async def put_secret(call: Call) -> SecretInfo:
+    return await call.ask(api.PutSecret(_secret_name(call), call.body.value))
+
+
+async def delete_secret(call: Call) -> Empty:
+    await call.ask(api.DeleteSecret(_secret_name(call)))
+    return Empty()
+
+
+async def read_audit(call: Call) -> Stream:
+    async def lines() -> AsyncGenerator[bytes, None]:
+        async with aclosing(call.master.stream(api.ReadAudit(**asdict(call.query)), call.by)) as parts:
+            async for part in parts:
+                yield part.data
+
+    return Stream(lines(), LINES, {"cache-control": "no-store"})
+
+
+def _secret_name(call: Call) -> str:
+    return f"{call.path['project']}/{call.path['name']}"
