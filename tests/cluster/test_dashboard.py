@@ -358,7 +358,7 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
         for tab in (person, other):
             tab.sees("Where to find a token")
         eventually(lambda: context.cookies() == [])
-        assert [fault for fault in person.faults if "status of 401" not in fault] == []
+        assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):

@@ -38,7 +38,8 @@ class AuditQuery(Parameters, frozen=True):
 
 async def create_token(call: Call) -> NewToken:
     token = new_token()
-    return NewToken(**asdict(await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))), token=token)
+    info = await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))
+    return NewToken(**asdict(info), token=token)
 
 
 async def put_secret(call: Call) -> SecretInfo:

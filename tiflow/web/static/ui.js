@@ -98,7 +98,8 @@ export function Copy({ text, name = text }) {
 /** The link of a row, which j and k select. */
 export const Name = ({ href, text }) =>
   html`<span class="name"><a data-row href=${href} title=${text}>${text}</a><${Copy} text=${text} /></span>`;
-export const CURL = 'curl --oauth2-bearer "$TIFLOW_TOKEN"';
+/** Other users of a machine can read the arguments of curl, so the token is not among them. */
+export const CURL = 'curl -H @<(echo "Authorization: Bearer $TIFLOW_TOKEN")';
 export const Command = ({ text }) => html`<span class="command"><code>${text}</code><${Copy} text=${text} /></span>`;
 export const Note = ({ children }) =>
   children && html`<p class="note warn"><${Icon} name="warn" /><span>${children}</span></p>`;
