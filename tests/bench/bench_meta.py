@@ -5,11 +5,11 @@ import os
 import time
 from uuid import uuid4
 
-import grpc
-
 from tests.cluster.harness import Cluster
 from tests.mysql import new_server
 from tiflow.rpc import api
+from tiflow.rpc.local import LocalKey
+from tiflow.rpc.tls import open_aio_channel
 
 #: size of a value, number of puts, of concurrent callers, and of keys
 LOADS = (
@@ -51,7 +51,7 @@ async def drive(
     holder = api.Holder(job_id="bench", uid=uid, attempt=1)
     waits_s: list[float] = []
     numbers = iter(range(puts))
-    async with grpc.aio.insecure_channel(address) as channel:
+    async with open_aio_channel(address, LocalKey.load("master", "bench"), []) as channel:
         put = channel.unary_unary(api.path(api.PutCheckpoint))
 
         async def caller() -> None:

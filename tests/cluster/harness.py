@@ -36,6 +36,7 @@ from tests.cluster.network import Network
 from tests.leftovers import remove_cgroup
 from tests.ports import free_port, free_ports
 from tiflow.rpc import api, certificates
+from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tls import Tls, open_channel
 from tiflow.security.principal import Principal
 from tiflow.spec.views import ExecutorInfo, MasterInfo
@@ -75,6 +76,11 @@ def eventually(
             cause = last if isinstance(last, Exception) else None
             raise AssertionError(f"not within {within_s * SLOWDOWN:g} s; last: {last!r}") from cause
         time.sleep(every_s)
+
+
+def channel_of(kind: str, address: str, options: Sequence[tuple[str, Any]] = ()) -> grpc.Channel:
+    """Open a channel as a master or an executor of a cluster without TLS."""
+    return open_channel(address, LocalKey.load(kind, "test"), options)
 
 
 class Process:
@@ -539,7 +545,7 @@ class Cluster:
 
     def _authority(self) -> Tls:
         certificates.create_authority(self.certificates, days=1)
-        return Tls(*certificates.issue(self.certificates, Principal("user", "ops", "admin"), [], days=1))
+        return Tls.given(*certificates.issue(self.certificates, Principal("user", "ops", "admin"), [], days=1))
 
     def _tls_paths(self) -> dict[str, str]:
         if self.tls is None:

@@ -26,6 +26,11 @@ def test_a_copy_is_refused_while_the_original_lives_and_waits_for_its_lease(new_
     shutil.copytree(cluster.data_dir("e1"), cluster.data_dir("e2"), ignore=shutil.ignore_patterns("work"))
 
     cluster.add_executor("e2")
+    if tls:  # a copy has the certificate, too
+        assert "belongs to executor e1" in (cluster.wait("e2") and cluster.log("e2"))
+        own = ["--name=e1", "--cert-path=certificates/e1.pem", "--key-path=certificates/e1-key.pem"]
+        cluster.patch("e2", f"import sys; sys.argv += {own}")
+        cluster.restart("e2")
 
     assert cluster.wait("e2") != 0
     refusal = cluster.log("e2").splitlines()[-1]

@@ -7,10 +7,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import grpc
 import pytest
 
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import Cluster, channel_of, eventually
 from tests.cluster.test_outage import metadata
 from tests.mysql import Server
 from tiflow.errors import NotFound
@@ -182,7 +181,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
 
 def assert_foreign_executors_are_refused(address: str) -> None:
     hello = pb.Hello(uid="u", boot_id="b", name="stray", address="127.0.0.1:1", slots=1, cluster_id="other")
-    with grpc.insecure_channel(address) as channel:
+    with channel_of("executor", address) as channel:
         for incarnation, gone in ((0, False), (7, False), (7, True)):
             hello.incarnation, hello.gone = incarnation, gone
             answer = next(rpc.SessionsStub(channel).Session(iter([pb.ExecutorMessage(hello=hello)]), timeout=10))

@@ -16,6 +16,7 @@ from tests.cluster.harness import SLOWDOWN, Cluster, eventually
 from tests.cluster.work import marks
 from tiflow.exec import journal, reporter
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.local import LocalKey
 
 WORK = [str(Path(marks.__file__).parent)]
 TTL_S = 3.0
@@ -141,7 +142,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
 
     def report(**hello: Any) -> str:
         message = pb.Hello(uid=executor.uid, gone=True, **hello)
-        text = reporter.encode_report([cluster.addresses["m1"]], message, "", None)
+        text = reporter.encode_report([cluster.addresses["m1"]], message, "", LocalKey.load("executor", "e1"))
         return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 5)
 
     for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):

@@ -16,7 +16,7 @@ import grpc
 import pytest
 from msgspec import msgpack
 
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import Cluster, channel_of, eventually
 from tiflow import Client, JobHandle
 from tiflow.raft import raft_pb2 as raft
 from tiflow.rpc import api
@@ -157,7 +157,7 @@ def test_garbage_for_each_method(attacked: Cluster, canary: tuple[bytes, Path]):
     garbage += [b"\xff" * 100, canary[0], b"\x0a" + b"\xff" * 9 + b"\x7f" + canary[0]]
     codes: set[grpc.StatusCode | None] = set()
     for address in grpc_addresses(attacked).values():
-        with grpc.insecure_channel(address, [("grpc.max_send_message_length", -1)]) as channel:
+        with channel_of("master", address, [("grpc.max_send_message_length", -1)]) as channel:
             for method in methods():
                 for body in garbage:
                     codes.add(call(channel, method, [body]))
@@ -185,7 +185,7 @@ def test_masters_refuse_invalid_peers(attacked: Cluster, canary: tuple[bytes, Pa
     ]
     (method,) = [one for one in methods() if one[0].endswith("Raft/Stream")]
     for address in attacked.addresses.values():
-        with grpc.insecure_channel(address) as channel:
+        with channel_of("master", address) as channel:
             for opening in openings:
                 bodies = [opening.SerializeToString(), raft.Batch(messages=[append]).SerializeToString()]
                 assert call(channel, method, bodies) is not None
@@ -201,7 +201,7 @@ class Rogue:
         self._events = 0
         self.assigned: dict[str, pb.Assignment] = {}  #: group name → assignment
         address = cluster.addresses[cluster.wait_leader()]
-        self._channel = grpc.insecure_channel(address)
+        self.channel = channel_of("master", address)
         labels = {"job-type.odd": "1"}
         self.send(hello=pb.Hello(uid="rogue", boot_id=address, name="rogue", address="h:1", slots=9, labels=labels))
         self.send(heartbeat=pb.Heartbeat(seq=1))
@@ -214,7 +214,7 @@ class Rogue:
     def __exit__(self, *_: object) -> None:
         self.send(goodbye=pb.Goodbye())
         self._receiver.join()
-        self._channel.close()
+        self.channel.close()
 
     def send(self, **body: Any) -> None:
         self._outgoing.put(pb.ExecutorMessage(**body))
@@ -226,7 +226,7 @@ class Rogue:
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
-        for message in rpc.SessionsStub(self._channel).Session(iter(self._outgoing.get, None)):
+        for message in rpc.SessionsStub(self.channel).Session(iter(self._outgoing.get, None)):
             self.assigned |= {decode_group(one.group).name: one for one in message.assignments.assignments}
             if message.WhichOneof("body") == "lease_grant":
                 self.send(heartbeat=pb.Heartbeat(seq=message.lease_grant.seq + 1))
@@ -238,7 +238,7 @@ def answer_with_garbage(rogue: Rogue, client: Client) -> JobHandle:
     eventually(lambda: "master" in rogue.assigned)
     work, retry = Framework("odd", "k"), RetryPolicy(attempts=1)
     group = GroupSpec("w", work, items=(b"\x91\x80",), retry=retry, selectors=(advertised("odd"),))
-    client._masters.call(api.StartWorkers(uid=job.info().uid, attempt=1, group=group))
+    rogue.channel.unary_unary(api.path(api.StartWorkers))(api.encode_request(api.StartWorkers(job.uid, 1, group)))
     eventually(lambda: "w" in rogue.assigned)
     rogue.send(report=pb.Report(placement=rogue.assigned["w"].placement, status=b"\xc1"))
     rogue.end("w", "succeeded", results=b"\xc1")

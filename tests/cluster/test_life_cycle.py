@@ -8,7 +8,6 @@ from tempfile import mkdtemp
 
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
 from tests.cluster.work import marks
-from tiflow.rpc.callers import own_name
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 WORK = [str(Path(marks.__file__).parent)]
@@ -48,7 +47,7 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
     assert "is Finished: 5 of 5 tasks succeeded" in retried.stdout
     assert sorted((tmp_path / "ran").read_text().split()) == ["0", "1", "2", "3", "3", "4"]
     assert [result.ok for result in job.results()] == [True] * 5
-    assert next(event.by for event in cluster.client().events(job.id) if event.kind == "retried") == own_name()
+    assert next(event.by for event in cluster.client().events(job.id) if event.kind == "retried") == "admin"
     again = cluster.cli("job", "retry", job.id)
     assert (again.returncode != 0, "no task to retry" in again.stderr) == (True, True)
 

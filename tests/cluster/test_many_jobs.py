@@ -22,6 +22,8 @@ from tests.hostile import probe; probe.install("step", 0.001)
 """
 #: these need other masters or a running job master, and read no job but its own
 NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
+NOT_SENT |= {"FindMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
+NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
@@ -145,3 +147,9 @@ def manage(ask: Ask) -> None:
         ask(request)
     for request in (api.HoldCluster(1_000), api.MoveMetadata("masters"), api.BackupCluster(), api.RaftSnapshot()):
         ask(request)
+    for request in (api.CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), api.RevokeToken(id)):
+        ask(request)
+    for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
+        ask(request)
+    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.RequireAuth):
+        ask(kind())

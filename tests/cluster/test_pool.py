@@ -676,7 +676,12 @@ def run_python(cluster: Cluster, *argv: str, input: str | None = None, cwd: Path
         check=False,
         timeout=LONG_S,
         cwd=cwd,
-        env={"PYTHONPATH": str(REPOSITORY), "TIFLOW_MASTER_ADDRS": cluster.master_addrs, "PATH": os.defpath},
+        env={
+            "PYTHONPATH": str(REPOSITORY),
+            "TIFLOW_MASTER_ADDRS": cluster.master_addrs,
+            "PATH": os.defpath,
+            "TIFLOW_TOKEN": cluster.admin_token(),
+        },
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -9,7 +9,6 @@ import pytest
 
 from tests.cluster.harness import Cluster, eventually
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.rpc.callers import own_name
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 TRUE = JobSpec("", (GroupSpec("g", Command(("true",))),))
@@ -117,7 +116,7 @@ def test_schedules_in_the_python_client(cluster: Cluster):
         schedules.create("sdk", TRUE, "* * * * *")
     handle = schedules.trigger("sdk")
     assert handle.wait(timeout_s=20).state == "Finished"
-    assert next(client.events(handle.id)).by == f"schedule sdk, by {own_name()}"
+    assert next(client.events(handle.id)).by == "schedule sdk, by admin"
     assert [one.name for one in schedules.list()] == ["sdk"]
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import Cluster, channel_of, eventually
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 
@@ -73,7 +73,7 @@ def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     job = client.run_command(["sh", "-ec", links], retries_max=0).wait(timeout_s=60)
     assert job.state == "Finished"
 
-    with grpc.insecure_channel(client.executors()[0].address) as channel:
+    with channel_of("master", client.executors()[0].address) as channel:
         executor = rpc.ExecutorStub(channel)
         for file in ("", "key"):
             with pytest.raises(grpc.RpcError, match="not found"):

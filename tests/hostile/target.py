@@ -9,8 +9,10 @@ import grpc
 
 from tests.cluster.harness import SLOWDOWN, Cluster
 from tests.hostile import probe
-from tiflow.rpc import api
+from tests.principals import named
+from tiflow.rpc import api, certificates
 from tiflow.rpc.tls import Tls, open_channel
+from tiflow.security.rights import RIGHTS, Right
 
 STEP_S_MAX = 0.02 * SLOWDOWN
 TIMEOUT_S = 20 * SLOWDOWN
@@ -25,15 +27,19 @@ class Target:
         self.leader = cluster.wait_leader()
         self.follower = next(name for name in cluster.masters if name != self.leader)
         self._stack = stack
+        master = Tls(*certificates.issue(cluster.certificates, named("m9"), ["127.0.0.1"], days=1))
         self._channels = {
-            name: stack.enter_context(open_channel(address, tls, [("grpc.enable_http_proxy", 0)]))
+            (name, is_user): stack.enter_context(open_channel(address, own, [("grpc.enable_http_proxy", 0)]))
             for name, address in cluster.addresses.items()
+            for is_user, own in ((True, tls), (False, master))
         }
 
     def send(self, path: str, *messages: bytes, to: str = "") -> str:
-        """Call a method of any kind, by default on the leader. Return the error, or "accepted"."""
+        """Call a method of any kind, by default on the leader. Return the error, or "accepted". Methods that
+        are not for users are called with the certificate of a master."""
+        is_user = bool(RIGHTS.get(path.rpartition("/")[2], Right()).role)
         try:
-            list(self._channels[to or self.leader].stream_stream(path)(iter(messages), timeout=TIMEOUT_S))
+            list(self._channels[to or self.leader, is_user].stream_stream(path)(iter(messages), timeout=TIMEOUT_S))
         except grpc.RpcError as error:
             return f"{error.code().name}: {error.details()}"
         return "accepted"

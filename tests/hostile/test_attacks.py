@@ -85,7 +85,7 @@ def test_an_expensive_request_does_not_stall_a_master(target: Target, name: str)
 def test_every_method_counts_values_before_it_decodes_them(target: Target):
     data = api.encode({"spec": array([], 60_000)})
     for kind in api.METHODS.values():
-        assert TOO_MANY in target.send(api.path(kind), data)
+        assert ("must have at most 32768 bytes" if kind.streams else TOO_MANY) in target.send(api.path(kind), data)
 
 
 def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target):

@@ -10,11 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import Cluster, channel_of, eventually
 from tiflow.cli.main import main
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import open_channel
 from tiflow.spec.model import RetryPolicy
 
 pytestmark = pytest.mark.cluster
@@ -71,7 +70,7 @@ def test_commands_escape_the_text_of_tasks_and_executors(
     hello = pb.Hello(uid="rogue", boot_id="1", name="rogue", address="127.0.0.1:1", slots=1, version=ESCAPES)
     messages.put(pb.ExecutorMessage(hello=hello))
     messages.put(pb.ExecutorMessage(heartbeat=pb.Heartbeat(seq=1, unhealthy=ESCAPES)))
-    with open_channel(target.master_addrs, None, []) as channel:
+    with channel_of("executor", target.master_addrs) as channel:
         session = SessionsStub(channel).Session(iter(messages.get, None))
         assert next(session).HasField("welcome")
         eventually(lambda: "owned" in run("executor list"))

@@ -10,8 +10,10 @@ import pytest
 
 from tests.cluster.harness import Cluster
 from tests.ports import free_port
+from tests.principals import named
 from tiflow.raft import raft_pb2, raft_pb2_grpc
-from tiflow.rpc.tls import open_channel
+from tiflow.rpc import certificates
+from tiflow.rpc.tls import Tls, open_channel
 from tiflow.values import parse_address
 
 pytestmark = pytest.mark.cluster
@@ -33,7 +35,8 @@ def test_refused_callers_cause_a_few_short_lines():
     patches = {"m1": f"import sys; sys.argv += ['--raft-port', '{raft_port}']"}
     with Cluster(masters=3, executors=0, tls=True, patches=patches) as cluster:
         anonymous = ssl.create_default_context(cafile=cluster.tls.ca_path)
-        with open_channel(cluster.addresses["m1"], cluster.tls, []) as channel:
+        master = Tls(*certificates.issue(cluster.certificates, named("m9"), ["127.0.0.1"], days=1))
+        with open_channel(cluster.addresses["m1"], master, []) as channel:
             for number in range(30):
                 hello = raft_pb2.Hello(protocol=1, name=f"\x1b[2J{number}" + "A" * 60_000)
                 with pytest.raises(grpc.RpcError):

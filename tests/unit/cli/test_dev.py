@@ -131,7 +131,7 @@ def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
 
         def raft_status(self) -> list[object]:
             ended.append(5)
-            return [SimpleNamespace(pid=8, reachable=True)]
+            return [SimpleNamespace(pid=8, reachable=True, auth="required")]
 
     monkeypatch.setattr("tiflow.client.client.Client", lambda *_, **__: Other(Other()))
 

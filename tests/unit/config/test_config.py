@@ -40,7 +40,7 @@ def test_a_master_needs_no_settings():
 
 
 def test_an_executor_needs_a_master():
-    config = load_executor(None, join="http://ip0:10240,ip1:10240")
+    config = load_executor(None, join="http://ip0:10240,ip1:10240", token_file="token")
 
     assert config.join == ("ip0:10240", "ip1:10240")
     assert (config.addr, config.name) == ("127.0.0.1:10241", "127.0.0.1-10241")
@@ -93,7 +93,7 @@ def test_the_retry_policy_comes_from_the_file_or_is_the_default(tmp_path: Path):
 
 
 def test_peers_can_be_one_list_or_repeated_options():
-    own = {"addr": "127.0.0.1:1"}
+    own = {"addr": "127.0.0.1:1", "insecure": True}
 
     assert load_master(None, peers="127.0.0.1:1,b:2,c:3", **own).raft.peers == ("127.0.0.1:1", "b:2", "c:3")
     assert load_master(None, peers=("127.0.0.1:1", "b:2,c:3"), **own).raft.peers == ("127.0.0.1:1", "b:2", "c:3")
@@ -154,8 +154,8 @@ def test_errors_in_the_file_of_a_master(tmp_path: Path, text: str, parts: list[s
         ({"addr": "ip0"}, ['--addr = "ip0"', "has no port", "write HOST:PORT"]),
         ({"addr": "0.0.0.0:1"}, ["--addr = 0.0.0.0:1", "others cannot connect", "--advertise-addr HOST:1"]),
         ({"advertise_addr": "[::]:1"}, ["--advertise-addr = [::]:1", "others cannot connect"]),
-        ({"addr": "0.0.0.0:1", "advertise_addr": "a:1"}, ["--addr = 0.0.0.0:1", "--insecure", "insecure = true"]),
-        ({"http_addr": "0.0.0.0:1"}, ["--http-addr = 0.0.0.0:1", "--insecure"]),
+        ({"peers": "127.0.0.1:10240,b:2,c:3"}, ["--peers = b:2", "tiflow cert ca", "--insecure"]),
+        ({"ca_key_path": "key.pem"}, ["--ca-key-path is set, but not ca-path"]),
         ({"peers": "a:1,b:2,c:3"}, ["--peers = a:1, b:2, c:3", "own advertise-addr 127.0.0.1:10240"]),
         ({"peers": "127.0.0.1:10240,b:2"}, ["must list 1, 3, 5 or 7 masters, got 2"]),
         ({"peers": "127.0.0.1:10240,b:2,b:2"}, ["--peers", "b:2 is listed twice"]),
@@ -224,7 +224,7 @@ def test_a_missing_file():
 def test_a_warning_if_each_master_has_its_own_metadata(tmp_path: Path, peers: str, url: str, warning: str | None):
     file = write(tmp_path, f'[metadata]\nurl = "{url}"')
 
-    shown = metadata_warning(load_master(file, addr="127.0.0.1:1", peers=peers))
+    shown = metadata_warning(load_master(file, addr="127.0.0.1:1", peers=peers, insecure=True))
 
     assert shown is None if warning is None else warning in str(shown)
 

@@ -15,7 +15,7 @@ from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.rpc import certificates, guest
 from tiflow.rpc.channel import TIMEOUT_S
-from tiflow.rpc.tls import Tls, _covers, open_channel
+from tiflow.rpc.tls import Tls, covers, open_channel
 from tiflow.security.principal import from_uri
 
 
@@ -207,10 +207,10 @@ def test_a_wrong_uri_grants_nothing(path: str):
 
 
 def test_a_star_matches_exactly_one_label():
-    assert _covers("*.a.b", "x.a.b")
-    assert not any(_covers("*.a.b", host) for host in ("a.b", ".a.b", "x.y.a.b", "xa.b", "10.0.0.1"))
+    assert covers("*.a.b", "x.a.b")
+    assert not any(covers("*.a.b", host) for host in ("a.b", ".a.b", "x.y.a.b", "xa.b", "10.0.0.1"))
 
 
 def test_a_star_below_a_top_level_domain_is_refused():
     """gRPC rejects it, too, so that no client could connect."""
-    assert not _covers("*.b", "x.b")
+    assert not covers("*.b", "x.b")
