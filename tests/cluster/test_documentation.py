@@ -130,3 +130,10 @@ def test_all_commands_of_a_page_exist(page: Path):
                 command, context, rest = found, click.Context(found, info_name=rest[0], parent=context), rest[1:]
             else:
                 command.make_parser(context).parse_args(list(rest))
+
+
+def test_the_tests_that_the_page_on_security_names_exist():
+    links = re.findall(r'\]\(\.\./(tests/\S+) "(\w+)"\)', (REPOSITORY / "docs/security.md").read_text())
+
+    assert len(links) > 15
+    assert [name for file, name in links if f"def {name}(" not in (REPOSITORY / file).read_text()] == []

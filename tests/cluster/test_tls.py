@@ -64,7 +64,8 @@ def test_everything_works_over_tls_even_after_the_leader_and_an_executor_have_di
     assert cluster.cli("raft", "status", check=True).stdout
 
 
-def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Cluster, tmp_path: Path):
+def test_clients_without_a_certificate_of_the_authority_are_refused(secure: Cluster, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))  # without what the masters have saved for their user
     certificates.create_authority(tmp_path, days=1)
     other = certificates.issue(tmp_path, named("ops"), [], days=1)
 
