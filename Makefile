@@ -137,6 +137,10 @@ bench-scale: engine  ## Measure masters with up to a million jobs and 1,000 exec
 bench-web: engine  ## Measure the REST API, metrics and streams against their goals (BENCH_ARGS)
 	$(PY) -m tests.bench.web $(BENCH_ARGS)
 
+.PHONY: bench-access
+bench-access: engine  ## Measure what authentication and authorization cost per call
+	$(PY) -m tests.bench.bench_access
+
 .PHONY: bench-peers
 bench-peers: engine  ## Compare with Gearman, Ray, Dask, Celery and Dramatiq; installs them in .tools (BENCH_ARGS)
 	$(PY) -m tests.bench.peers $(BENCH_ARGS)

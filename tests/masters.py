@@ -19,7 +19,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         if service != SERVICE:
             return None
         kind = METHODS[name]
-        method = getattr(self._master, method_name(kind))
+        method = (lambda *_: b"") if name == "GetTicket" else getattr(self._master, method_name(kind))
 
         def answer(data: bytes, context: Any) -> bytes:
             return encode(method(decode_request(kind, data), context))

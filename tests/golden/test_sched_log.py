@@ -552,7 +552,7 @@ class Recorder:
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
-        secret = Secret("default/db", "key", b"sealed", "admin")
+        secret = Secret("default/db", "key", b"sealed", "admin", 1)
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
         group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
         self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))

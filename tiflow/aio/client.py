@@ -98,8 +98,7 @@ class Client(Wrapper, of=client.Client):
         await self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        reconnect = self._sync._reconnect
-        return reducers.once(self, partial(Client, *reconnect.args, **reconnect.keywords))
+        return reducers.once(self, partial(client.reconnect, Client, *self._sync._arguments))
 
     def _wrap(self, value: Any) -> Any:
         if value is self._sync:

@@ -106,7 +106,7 @@ class Client(JobMethods):
         paths = {"ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
         if not any(paths.values()):
             paths = {name: os.environ.get(f"TIFLOW_{name.upper()}", "") for name in paths}
-        self._reconnect = partial(_reconnect, addresses, timeout_s, refused_s, paths.copy())
+        self._arguments = addresses, timeout_s, refused_s, paths.copy()
         paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
         self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
         self._executors = ExecutorChannels(self._masters)
@@ -126,7 +126,7 @@ class Client(JobMethods):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client for functions of a script that refer to it. Each worker process connects only once."""
-        return reducers.once(self, self._reconnect)
+        return reducers.once(self, partial(reconnect, Client, *self._arguments))
 
     def __enter__(self) -> Self:
         return self
@@ -442,7 +442,9 @@ class Client(JobMethods):
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
 
-def _reconnect(addresses: Sequence[str], timeout_s: float, refused_s: float | None, paths: dict[str, str]) -> Client:
+def reconnect(
+    kind: Callable[..., T], addresses: Sequence[str], timeout_s: float, refused_s: float | None, paths: dict[str, str]
+) -> T:
     """Unpickle a client. A task that cannot read the certificates of its submitter uses its own token."""
     is_readable = all(os.access(path, os.R_OK) for path in paths.values() if path)
-    return Client(addresses, timeout_s=timeout_s, refused_s=refused_s, **(paths if is_readable else {}))
+    return kind(addresses, timeout_s=timeout_s, refused_s=refused_s, **(paths if is_readable else {}))

@@ -43,7 +43,7 @@ def test_an_executor_needs_a_master():
     config = load_executor(None, join="http://ip0:10240,ip1:10240", token_file="token")
 
     assert config.join == ("ip0:10240", "ip1:10240")
-    assert (config.addr, config.name) == ("127.0.0.1:10241", "127.0.0.1-10241")
+    assert (config.addr, config.address_name) == ("127.0.0.1:10241", "127.0.0.1-10241")
 
 
 def test_the_command_line_overrides_the_file(tmp_path: Path):

@@ -151,13 +151,13 @@ def test_a_directory_that_is_not_a_cgroup_is_refused(tmp_path):
     from tiflow.config.settings import ExecutorConfig, LimitsConfig, check_executor
     from tiflow.exec.main import _cgroups
 
-    config = ExecutorConfig(join=("h:1",), limits=LimitsConfig(cgroup=str(tmp_path)))
+    config = ExecutorConfig(join=("localhost:1",), limits=LimitsConfig(cgroup=str(tmp_path)))
     with pytest.raises(
         FailedPrecondition, match=f"limits.cgroup = {tmp_path}: {tmp_path} is not a cgroup of version"
     ):
         _cgroups(check_executor(config), "u1")
     with pytest.raises(InvalidArgument, match=r'limits.cgroup = "yes": must be "auto", "off", or the path'):
-        check_executor(ExecutorConfig(join=("h:1",), limits=LimitsConfig(cgroup="yes")))
+        check_executor(ExecutorConfig(join=("localhost:1",), limits=LimitsConfig(cgroup="yes")))
 
 
 def test_a_memory_limit_applies_to_the_cgroup_of_a_worker_and_not_to_single_processes(kernel):

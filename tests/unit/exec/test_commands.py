@@ -110,7 +110,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
     errors = {key: end.error for key, end in leader.ends().items() if end.kind == "failed"}
     assert sorted(errors) == [(1, 0), (2, 0), (3, 0), (4, 0), (5, 0), (5, 1)]
     assert "unknown field `of_tomorrow`; upgrade the executor" in errors[1, 0]
-    assert errors[2, 0].startswith('the executor cannot decode this assignment: group = "../g": must be 1 to 128')
+    assert errors[2, 0].startswith('the executor cannot accept this assignment: group = "../g": must be 1 to 128')
 
 
 async def test_the_stdout_of_a_command_can_be_its_result(start, leader):

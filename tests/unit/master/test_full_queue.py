@@ -15,6 +15,7 @@ from tiflow.master.session import UNSENT_BYTES_MAX, Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvents, decode_entry
 from tiflow.sched.machine import Machine
+from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 WITHIN_S = 30.0
@@ -81,7 +82,7 @@ class Stage:
         hello = pb.Hello(
             uid="u1", boot_id="b1", incarnation=executor.incarnation, name="e1", held=[self.placement.id]
         )
-        self.session = await self.leader.open_session(hello)
+        self.session = await self.leader.open_session(hello, Caller(STRANGER))
         self.tasks += [
             asyncio.create_task(self.leader.read_session(self.session, self.messages())),
             asyncio.create_task(self.listen(self.session)),

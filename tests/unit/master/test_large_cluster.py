@@ -13,6 +13,7 @@ from tiflow.master.leases import STRETCH_FORMAT, Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.commands import FORMAT, ExpireExecutor, SubmitJob
 from tiflow.sched.room import Room
+from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 
 
@@ -46,7 +47,9 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
     assert not any(uid == "u1" for uid, _ in stage.leader._leases.expired(stage.session.beat_at_s + 55 + ttl_s))
     ends = [ExpireExecutor(one.uid, one.incarnation, "") for one in state.executors.values() if one.uid != "u1"]
     await asyncio.gather(*map(stage.proposer.propose, ends))
-    await stage.leader.open_session(pb.Hello(uid="new", boot_id="b", name="new", address="h:1", slots=1))
+    await stage.leader.open_session(
+        pb.Hello(uid="new", boot_id="b", name="new", address="h:1", slots=1), Caller(STRANGER)
+    )
 
     def expired(at_s: float, left_s: float | None = None) -> set[str]:
         leases = Leases(pace.ttl_s, stretch_s_max=6)

@@ -6,7 +6,11 @@ import pytest
 from msgspec import msgpack
 
 from tiflow.errors import InvalidArgument
+from tiflow.master.access.audit import AuditService
+from tiflow.master.access.joining import JoinService
+from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
+from tiflow.master.access.tickets import TicketService
 from tiflow.master.attempts import AttemptService
 from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
@@ -28,6 +32,10 @@ WRITES = {
     "CreateToken",
     "RevokeToken",
     "ShareToken",
+    "IssueCertificate",
+    "PutSecret",
+    "DeleteSecret",
+    "WriteSecretKey",
     "RevokeCertificates",
     "RequireAuth",
     "DeleteCheckpoint",
@@ -70,6 +78,10 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
         getattr(desk, method_name(kind))
         for desk in (
             AccessService,
+            AuditService,
+            JoinService,
+            SecretService,
+            TicketService,
             Service,
             FrameworkService,
             ClusterService,

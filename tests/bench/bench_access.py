@@ -1,0 +1,80 @@
+"""Measure what authentication and authorization cost a master per gRPC call, inside a real master.
+
+The time is that of finding the caller, the table of rights, the limits, and the check of the job's project.
+"""
+
+import os
+import statistics
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import tiflow
+from tests.cluster.harness import Cluster, eventually
+from tiflow.rpc import api
+
+CALLS, AT_ONCE, GOAL_US = 4_000, 32, 20
+PATCH = "from tests.bench.bench_access import install; install()"
+
+
+def install() -> None:
+    """Add the timers to a master. It writes their sum per call to a file after every CALLS calls."""
+    from tiflow.master import requests
+    from tiflow.master.access.gate import Gate
+    from tiflow.master.access.limits import Allowance
+
+    samples: dict[Any, list[int]] = {}
+
+    def timed(function: Callable[..., Any]) -> Callable[..., Any]:
+        async def call(*args: Any, **options: Any) -> Any:
+            began_ns = time.perf_counter_ns()
+            result = await function(*args, **options)
+            samples.setdefault(function, []).append(time.perf_counter_ns() - began_ns)
+            return result
+
+        return call
+
+    def leave(allowance: Allowance, size_bytes: int, real: Any = Allowance.leave) -> None:
+        began_ns = time.perf_counter_ns()
+        real(allowance, size_bytes)
+        samples.setdefault(real, []).append(time.perf_counter_ns() - began_ns)
+        if len(samples[real]) >= CALLS:
+            parts = [statistics.median(one) / 1_000 for one in samples.values() if len(one) > CALLS / 2]
+            Path("access.new").write_text(" ".join(map(str, parts)))
+            os.rename("access.new", "access")
+            samples.clear()
+
+    Gate.caller, requests.Api._admit = timed(Gate.caller), timed(requests.Api._admit)
+    requests.check_projects, Allowance.leave = timed(requests.check_projects), leave
+
+
+def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:
+    address, file = cluster.addresses["m1"], cluster.directory / "access"
+    call = client._masters._channel(address).unary_unary(api.path(api.GetJob))
+    data, metadata = api.encode(api.GetJob("job")), client._masters.metadata(address)
+    for _ in range(2):  # the first file also has calls of the previous caller
+        file.unlink(missing_ok=True)
+        while not file.exists():
+            for future in [call.future(data, metadata=metadata) for _ in range(at_once)]:
+                future.result()
+    return sum(map(float, eventually(file.read_text).split()))
+
+
+def main() -> None:
+    print(f"median µs per call; the goal is {GOAL_US}\n{'':38}one at a time  {AT_ONCE} at once")
+    for tls in (False, True):
+        with Cluster(masters=1, executors=0, tls=tls, patches={"m1": PATCH}) as cluster:
+            admin = cluster.client()
+            admin.run_command(["true"], id="job")
+            callers = {"certificate": admin} if tls else {}
+            for name, projects in (("token", []), ("token for one project", ["default"])):
+                token = admin.tokens.create("user", "viewer", projects=projects)
+                callers[name] = tiflow.Client(cluster.master_addrs, token=token)
+            for name, client in callers.items():
+                times = (measure(cluster, client, at_once) for at_once in (1, AT_ONCE))
+                print(f"{'TLS' if tls else 'loopback':10}{name:28}" + "".join(f"{one:12.1f}" for one in times))
+
+
+if __name__ == "__main__":
+    main()
