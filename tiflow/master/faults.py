@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import structlog
 
-from tiflow.errors import Internal, TiflowError
+from tiflow.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, TiflowError
 from tiflow.master.proposer import Proposer
 from tiflow.sched.commands import AnyCommand, CloseGroups, TaskEvent, TaskEvents
 from tiflow.sched.model import Placement
@@ -30,7 +30,7 @@ class Faults:
 
     async def fail_tasks(self, placement: Placement, error: Exception) -> None:
         """Report tasks as failed that cannot be sent to their executor."""
-        if isinstance(error, TiflowError):
+        if isinstance(error, NotFound | PermissionDenied | FailedPrecondition):  # about a secret
             text = str(error)[:ERROR_CHARS_MAX]
         else:
             log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)

@@ -24,7 +24,7 @@ async def stage() -> AsyncIterator[Stage]:
     stage.machine.state.format = FORMAT
     names = [f"x{number}" for number in range(1_000)]
     hellos = [pb.Hello(uid=one, boot_id="b", name=one, address="h:1", slots=2, labels={"id": one}) for one in names]
-    await asyncio.gather(*map(stage.leader.open_session, hellos))
+    await asyncio.gather(*(stage.leader.open_session(hello, Caller(STRANGER)) for hello in hellos))
     yield stage
     await stage.end()
 
