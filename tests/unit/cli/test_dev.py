@@ -12,6 +12,7 @@ from tiflow.cli import dev
 from tiflow.cli.dev import Cluster, _plan
 from tiflow.cli.main import main
 from tiflow.errors import FailedPrecondition
+from tiflow.security.files import write_file
 
 
 def test_ports_follow_from_the_base(tmp_path: Path):
@@ -69,7 +70,7 @@ def test_the_next_commands_need_no_address_if_the_first_master_has_the_default_p
     shown = []
     for base, masters in (10_240, 3), (10_240, 1), (20_000, 3):
         directory = tmp_path / f"{base}-{masters}"
-        directory.mkdir()
+        write_file(directory / "m0/admin-token", b"tf_a_b")
         dev._welcome(Cluster(directory, _plan(directory, masters, 1, base), 1))
         shown.append(capsys.readouterr().out)
 
