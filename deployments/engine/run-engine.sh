@@ -7,6 +7,7 @@ export TIFLOW_IMAGE=${TIFLOW_IMAGE:-dataflow:test}
 READY_S=${READY_S:-120}
 DATA=${TIFLOW_DATA:-/tmp/df/master}
 CLUSTERS=deployments/engine/docker-compose
+TOKENS=${XDG_CONFIG_HOME:-${HOME:-}/.config}/tiflow/tokens # where clients look for their token and the CA
 
 usage() {
     cat <<USAGE
@@ -15,8 +16,8 @@ Usage: run-engine.sh COMMAND
   build             build the image $TIFLOW_IMAGE
   build-local       the same, with a wheel that is built on this machine (requires \`make dev-setup\`)
   deploy FILE...    start the cluster in docker-compose FILE and wait until it is ready; if a cluster is running, change
-                    it to match FILE (the number of masters cannot change)
-  stop FILE...      stop the cluster and remove its containers and MySQL data; Raft data stays in $DATA
+                    it to match FILE (the number of masters cannot change); save a token for you in $TOKENS
+  stop FILE...      stop the cluster and remove its containers, keys and MySQL data; Raft data stays in $DATA
   logs [FILE...]    show and follow the output of all containers
 
 FILE is relative to the current directory or to the root of the repository. For example:
@@ -123,9 +124,48 @@ deploy() {
     compose exec -T server-master-0 /tiflow executor list
     cat <<READY
 
-The cluster is ready. Ports of the masters on this machine: gRPC 10240 (11240, 12240), HTTP 10250 (11250, 12250).
+The cluster is ready. Ports of the masters on this machine: gRPC 10240 (11240, 12240), HTTPS 10250 (11250, 12250).
   ${COMPOSE[*]} ${FLAGS[*]} exec server-master-0 /tiflow job run /opt/tiflow/examples/command.toml
 READY
+    local addresses
+    addresses=$(published_masters)
+    [ -n "$addresses" ] || return 0
+    save_token "$addresses" ||
+        fail "the cluster is ready, but its token cannot be saved in $TOKENS: set XDG_CONFIG_HOME to a directory that you can write, and deploy again"
+    cat <<ACCESS
+
+\`tiflow\` and the Python client on this machine find an administrator's token and the CA by themselves.
+Dashboard: https://127.0.0.1:10250/
+  log in with the token in  $TOKENS/${addresses%%$'\n'*}
+  your browser warns unless it trusts  $TOKENS/${addresses%%$'\n'*}.ca.pem
+ACCESS
+}
+
+# Prints the gRPC address of each master on this machine.
+published_masters() {
+    sed -n '/^ *target: 10240$/{n;s/^ *published: "\([0-9]*\)"/127.0.0.1:\1/p;}' <<<"$CONFIG"
+}
+
+# Saves the token `ops` and the CA for the addresses in $1.
+save_token() (
+    umask 077
+    token=$(compose exec -T server-master-0 cat /keys/ops.token) &&
+        ca=$(compose exec -T server-master-0 cat /keys/ca.pem) &&
+        mkdir -p "$TOKENS" || exit
+    for address in $1; do
+        rm -f "$TOKENS/$address" # it may have another mode
+        echo "$token" >"$TOKENS/$address" && echo "$ca" >"$TOKENS/$address.ca.pem" || exit
+    done
+)
+
+# Removes the files of save_token, unless another cluster has replaced them.
+remove_token() {
+    local token address
+    token=$(compose exec -T prepare cat /keys/masters/ops.token 2>/dev/null) || return 0
+    CONFIG=$(compose config)
+    for address in $(published_masters); do
+        [ "$(cat "$TOKENS/$address" 2>/dev/null)" != "$token" ] || rm -f "$TOKENS/$address" "$TOKENS/$address.ca.pem"
+    done
 }
 
 # Sets CONFIG to the merged configuration, SERVICES to its services and PROJECT to its name.
@@ -217,7 +257,7 @@ show_trouble() {
     compose ps --all || true
     local service state health
     while read -r service state health; do
-        [[ $state = running && ${health:-healthy} = healthy ]] || [ "$service" = certificates ] && continue
+        [[ $state = running && ${health:-healthy} = healthy ]] && continue
         compose logs --no-color --tail 3 "$service" || true
     done < <(compose ps --all --format '{{.Service}} {{.State}} {{.Health}}')
 }
@@ -226,6 +266,7 @@ stop() {
     find_files "$@"
     need_docker
     need_compose
+    remove_token
     compose down --volumes --remove-orphans --timeout 20
 }
 

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import socket
 import subprocess
 import sys
@@ -190,18 +189,17 @@ def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., 
     assert "secret" not in cluster.log("m1")
 
 
-def documented_commands() -> list[list[str]]:
+def documented_commands() -> list[str]:
     """Return the `./bin/tiflow …` commands of docs/docker-compose.md."""
     text = (REPOSITORY / "docs/docker-compose.md").read_text()
-    lines = re.findall(r"^\./bin/tiflow .*--config=.*$", text, re.MULTILINE)
-    return [shlex.split(re.sub(r"\$\{ip\d\}", "127.0.0.1", line)) for line in lines]
+    lines = re.findall(r"^\./bin/tiflow (?:.*--config=|executor token ).*$", text, re.MULTILINE)
+    return [re.sub(r"\$\{ip\d\}", "127.0.0.1", line) for line in lines]
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="fixed ports need a network namespace, which needs root")
 def test_the_documented_commands_for_single_processes_work_verbatim(tmp_path: Path):
-    master, executor, again = documented_commands()
-    assert master[1] == again[1] == "master"
-    assert executor[1] == "executor"
+    master, token, executor, again = documented_commands()
+    assert master.split()[1] == again.split()[1] == "master"
     config = "deployments/engine/docker-compose/config"
     (tmp_path / config).mkdir(parents=True)
     for name in ("master.toml", "executor.toml"):
@@ -213,8 +211,12 @@ def test_the_documented_commands_for_single_processes_work_verbatim(tmp_path: Pa
     script = f"""
         ip link set lo up
         mkdir -p /tmp/df && mount -t tmpfs tmpfs /tmp/df  # the config files keep their data there
-        {shlex.join(master)} > master.log 2>&1 & M=$!
-        {shlex.join(executor)} > executor.log 2>&1 & E=$!
+        {master} > master.log 2>&1 & M=$!
+        for i in $(seq 100); do
+            {token} && break
+            sleep 0.2
+        done
+        {executor} > executor.log 2>&1 & E=$!
         for i in $(seq 100); do
             ./bin/tiflow executor list --json 2>/dev/null | grep -q '"connected": *true' && break
             sleep 0.2
@@ -237,4 +239,4 @@ def test_the_documented_commands_for_single_processes_work_verbatim(tmp_path: Pa
 
     logs = [(tmp_path / name).read_text() for name in ("master.log", "executor.log")]
     assert done.returncode == 0, "\n".join([done.stdout, done.stderr, *logs])
-    assert "security_disabled" in logs[0], "a warning says that connections are not encrypted"
+    assert "executor_joined" in logs[1]

@@ -1,4 +1,4 @@
-"""Tests the image and docker-compose clusters with real containers, while faults are injected.
+"""Tests the image, docker-compose clusters and the pods of the helm chart with real containers, and injects faults.
 
     make deploy_test
 
@@ -7,18 +7,24 @@ docker engine, or is too slow to finish within `--within` seconds.
 """
 
 import argparse
+import json
 import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from tests.deploy.closed import check_keys_are_private, check_strangers_are_refused
 from tests.deploy.engine import IMAGE, Docker, Failed, Impossible, base_images, engine, log
-from tests.deploy.pods import MARKS, RUN_ENGINE, Cluster, until
+from tests.deploy.manifests import Manifests
+from tests.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
+from tests.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
 
+PODS: Final = Path("/tmp/df/pods")  #: volumes of the pods of the helm chart
 NEXT_IMAGE: Final = "dataflow:next"
 OVER_BASE_BYTES_MAX: Final = 200_000_000
 #: parts of error messages of pip and apt that mean that the network is not available
@@ -136,45 +142,104 @@ def reboot(cluster: Cluster) -> None:
     cluster.docker("start", *running)
     until("the end of the restored job", lambda: cluster.job("long")["state"] == "Finished")
     cluster.finished("leader", 60)
+    cluster.tiflow_on_host("job", "list")  # with the token and the CA from before
     until("healthy containers", lambda: all(cluster.health(name) == "healthy" for name in cluster.services()))
     cluster.deploy("3m1e.yaml")
 
 
-def use_tls(cluster: Cluster) -> None:
-    cluster.stop()
-    if cluster.services():
-        raise Failed(f"still running after stop: {cluster.services()}")
-    shutil.rmtree("/tmp/df/master")
-    cluster.deploy("3m3e_with_tls.yaml")
-    cluster.submit("tls", 30)
-    cluster.finished("tls", 30)
+def refuse_strangers(cluster: Cluster) -> None:
+    check_strangers_are_refused(cluster, "executor-0", "server-master-0", "/keys/ca.pem")
 
 
 def keep_keys_private(cluster: Cluster) -> None:
-    for service in ("server-master-0", "executor-0"):
-        keys = cluster.compose("exec", "-T", service, "sh", "-c", "stat -c '%n %a' /certs/*key*").split()
-        if keys != [f"/certs/{service}-key.pem", "600"]:
-            raise Failed(f"{service} must have only its own key, with mode 600, got {keys}")
-    script = "test $(id -un) = tiflow-task && ! cat /certs/*key* && ! getent hosts mysql"
+    check_keys_are_private(cluster, "executor-0", "/tmp/df/executor")
     for job in (
-        f'type = "command"\nargv = ["sh", "-c", "{script}"]\nattempts = 1',
+        'type = "command"\nargv = ["sh", "-c", "! getent hosts mysql"]\nattempts = 1',
         'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
     ):
         cluster.tiflow("job", "run", "/dev/stdin", input=job)
 
 
-STEPS: Final[Sequence[Callable[[Cluster], None]]] = (
-    deploy_cluster,
-    kill_leader,
-    pause_mysql,
-    scale_out,
-    disconnect_executor,
-    upgrade,
-    scale_in,
-    reboot,
-    use_tls,
-    keep_keys_private,
-)
+def call_from_the_host(cluster: Cluster) -> None:
+    cluster.tiflow_on_host("job", "run", str(REPOSITORY / "examples/command.toml"))
+    cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
+
+
+def scrape_like_prometheus(cluster: Cluster) -> None:
+    container = ("--rm", "--user=65534", "--network=tiflow_database", "--volume=tiflow_keys-prometheus:/keys:ro")
+    curl = """curl -sSf --noproxy '*' --cacert /keys/ca.pem -H "Authorization: Bearer $(cat /keys/token)" """
+    for path in ("metrics", "metrics/jobs"):
+        cluster.docker(
+            "run", *container, "--entrypoint=sh", IMAGE, "-c", f"{curl} https://server-master-1:10250/{path}"
+        )
+
+
+def start_again_with_new_keys(cluster: Cluster) -> None:
+    cluster.stop()
+    if left := [*cluster.services(), *CONFIG_HOME.glob("tiflow/tokens/*")]:
+        raise Failed(f"still there after stop: {left}")
+    cluster.deploy("3m3e_with_tls.yaml")
+    cluster.submit("again", 30)
+    cluster.finished("again", 30)
+
+
+def run_the_pods_of_the_chart(cluster: Cluster) -> None:
+    cluster.stop()
+    values = (
+        "executor.replicas=2,executor.slots=2,metadata.mysql.enabled=false,"
+        "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1,chaosTestCase.workers=2"
+    )
+    rendered = run(str(TOOLS / "helm4"), "template", "test", str(ENGINE / "helm/tiflow"), "--set", values)
+    if rendered.returncode != 0:
+        raise Failed(rendered.stderr)
+    services = Manifests(rendered.stdout).to_compose(PODS)
+    (PODS / "pods.yaml").write_text(json.dumps(services))
+    cluster.start(PODS / "pods.yaml", [f"test-server-master-{number}" for number in range(3)])
+    until("both executors", lambda: len(cluster.executors()) == 2)
+    for pod in ("test-test", "test-chaos-test-case"):
+        cluster.compose("run", "--rm", "-T", "--use-aliases", pod)
+
+
+def keep_the_chart_closed(cluster: Cluster) -> None:
+    master = "test-server-master-0.test-server-master.default.svc"
+    check_strangers_are_refused(cluster, "test-executor-0", master, "/keys/ca.crt")
+    check_keys_are_private(cluster, "test-executor-0", "/data")
+
+
+def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
+    """Like `helm uninstall` and `helm install`, with a lost volume of an executor."""
+    token = cluster.tiflow("token", "create", "ada", "--role", "viewer").strip()
+    cluster.compose("down")
+    for path in (PODS / "test-executor-1/data").iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    cluster.compose("up", "--detach", "--wait")  # an executor is healthy only with a certificate
+    cluster.compose("run", "--rm", "-T", "test-test")
+    cluster.compose("exec", "-T", "-e", f"TIFLOW_TOKEN={token}", cluster.masters[0], "/tiflow", "job", "list")
+
+
+STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
+    "compose": (
+        deploy_cluster,
+        refuse_strangers,
+        keep_keys_private,
+        call_from_the_host,
+        scrape_like_prometheus,
+        kill_leader,
+        pause_mysql,
+        scale_out,
+        disconnect_executor,
+        upgrade,
+        scale_in,
+        reboot,
+        start_again_with_new_keys,
+    ),
+    "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
+}
+
+
+def _remove_files() -> None:
+    for directory in (MARKS, CONFIG_HOME, PODS, Path("/tmp/df/master")):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _set_time_limit(within_s: int) -> None:
@@ -192,10 +257,10 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.deploy.live")
     parser.add_argument("--where-possible", action="store_true")
     parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
+    parser.add_argument("--only", choices=STEPS)
     options = parser.parse_args(argv)
     _set_time_limit(options.within)
-    for part in ("marks", "master"):
-        shutil.rmtree(Path("/tmp/df") / part, ignore_errors=True)
+    _remove_files()
     MARKS.mkdir(parents=True)
     MARKS.chmod(0o1777)
     began_s = time.monotonic()
@@ -210,7 +275,7 @@ def main(argv: Sequence[str]) -> int:
             cluster = Cluster(docker, mysql)
             stack.callback(cluster.stop)
             stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
-            for step in STEPS:
+            for step in STEPS[options.only] if options.only else chain(*STEPS.values()):
                 step(cluster)
                 passed += 1
                 log(f"ok: {step.__name__.replace('_', ' ')}")
@@ -222,8 +287,7 @@ def main(argv: Sequence[str]) -> int:
         print(f"{passed} passed, 1 failed in {time.monotonic() - began_s:.0f}s")
         return 1
     finally:
-        for part in ("marks", "master"):
-            shutil.rmtree(Path("/tmp/df") / part, ignore_errors=True)
+        _remove_files()
     log("all tests passed")
     print(f"{passed} passed in {time.monotonic() - began_s:.0f}s")
     return 0

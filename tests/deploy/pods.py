@@ -1,16 +1,18 @@
 """A docker-compose cluster for `make deploy_test`, and jobs whose tasks write marks."""
 
 import json
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from tests.deploy.engine import COMPOSE, IMAGE, Docker, Failed, log
-from tests.deploy.tools import ENGINE
+from tests.deploy.tools import ENGINE, REPOSITORY
 
 RUN_ENGINE: Final = str(ENGINE / "run-engine.sh")
 MARKS: Final = Path("/tmp/df/marks")  #: directory for the marks that tasks write when they start and end
+CONFIG_HOME: Final = Path("/tmp/df/config")  #: replaces ~/.config for run-engine.sh and for clients on this machine
 TASK_S: Final = 0.4
 
 
@@ -19,7 +21,7 @@ class Cluster:
 
     def __init__(self, docker: Docker, mysql: str) -> None:
         self._docker = docker
-        self._environment = {"TIFLOW_MYSQL_IMAGE": mysql, "READY_S": "300"}
+        self._environment = {"TIFLOW_MYSQL_IMAGE": mysql, "READY_S": "300", "XDG_CONFIG_HOME": str(CONFIG_HOME)}
         self._files: list[str] = []
         self.masters: list[str] = []
 
@@ -38,6 +40,11 @@ class Cluster:
         printed = self._docker.run("bash", RUN_ENGINE, "deploy", *self._files, env=self._environment)
         log(f"{file} is ready, {time.monotonic() - started_s:.1f} s after its start")
         return printed
+
+    def start(self, file: Path, masters: list[str]) -> None:
+        """Start the containers of any file, without run-engine.sh."""
+        self.masters, self._files = masters, [str(file)]
+        self.compose("up", "--detach")
 
     def rejection(self, *argv: str, **environment: str) -> str:
         """Return the error message of run-engine.sh, which must be one line. Raises Failed if there is none."""
@@ -58,6 +65,15 @@ class Cluster:
 
     def docker(self, *argv: str) -> str:
         return self._docker.run("docker", *argv)
+
+    def shell(self, service: str, command: str) -> str:
+        """Run a command in a container, and return its stdout and stderr, even if it fails."""
+        return self.compose("exec", "-T", service, "sh", "-c", f"({command}) 2>&1 || true")
+
+    def tiflow_on_host(self, *argv: str) -> str:
+        """Run `tiflow ARGV` outside the containers, and return its output."""
+        environment = self._environment | {"PYTHONPATH": str(REPOSITORY)}
+        return self._docker.run(sys.executable, "-m", "tiflow", *argv, env=environment)
 
     def container(self, service: str) -> str:
         return f"tiflow-{service}-1"

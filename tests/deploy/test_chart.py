@@ -9,23 +9,26 @@ from textwrap import dedent
 
 import pytest
 
+from tests.deploy.api_server import api_server
+from tests.deploy.manifests import Manifests
 from tests.deploy.tools import ENGINE, run, tool
 from tiflow import chaos
 from tiflow.config.settings import load_executor, load_master
+from tiflow.master.access.identity import Identity
+from tiflow.rpc.tls import MASTER_HOST
 
 CHART = str(ENGINE / "helm" / "tiflow")
 HELMS = ("helm3", "helm4")
-SECRETS = "tls.serverMasterSecret=m,tls.executorSecret=e,tls.clientSecret=c"
+SECRETS = "security.caSecret=c,security.joinSecret=j,security.metricsSecret=m,security.testSecret=t"
 VALUES = {
     "defaults": "",
     "one master": "serverMaster.replicas=1,executor.replicas=1,executor.taskUser=",
     "five masters, hard": "serverMaster.replicas=5,serverMaster.antiAffinity=hard,executor.antiAffinity=none",
-    "tls by secrets": f"tls.enabled=true,{SECRETS}",
-    "tls by cert-manager": "tls.enabled=true,tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca",
+    "own secrets": SECRETS,
     "own database": "metadata.mysql.enabled=false,metadata.externalUrlSecret=db",
     "no database": "metadata.mysql.enabled=false",
     "chaos": "chaosTestCase.enabled=true",
-    "chaos with tls": f"chaosTestCase.enabled=true,tls.enabled=true,{SECRETS}",
+    "insecure": "security.insecure=true,chaosTestCase.enabled=true,serviceMonitor.enabled=true",
     "everything": "chaosTestCase.enabled=true,networkPolicy.enabled=true,serviceMonitor.enabled=true,"
     "serviceMonitor.executors=true,prometheusRule.enabled=true,grafanaDashboard.enabled=true,"
     "executor.labels.zone=eu,executor.slots=4",
@@ -41,8 +44,8 @@ INVALID = {
     "chaosTestCase.workers=0": "workers",
     "serviceMonitor.interval=often": "interval",
     "executor.config=[security]": "config",
-    "tls.enabled=true,tls.serverMasterSecret=m": "tls.executorSecret",
-    "tls.enabled=true,tls.certManager.enabled=true": "issuerRef.name",
+    "tls.enabled=false": "tls: was replaced by security",
+    "security.caSecret=c": "create it first, or also set security.joinSecret",
 }
 Output = tuple[int, str, str]  #: exit code, stdout, stderr
 
@@ -74,8 +77,9 @@ def test_the_chart_passes_lint(helm: str):
 def test_the_rendered_manifests_are_valid(version: str, rendered: dict[tuple[str, str], Output], tmp_path: Path):
     for (helm, name), (code, _, stderr) in rendered.items():
         assert code == 0, f"{helm}, {name}: {stderr}"
-    # remove duplicates, because most documents do not depend on the values
-    documents = dict.fromkeys(text for _, all, _ in rendered.values() for text in all.split("\n---\n"))
+    # remove duplicates, because most documents do not depend on the values; only random keys differ
+    texts = (re.sub(r"(?m)^(  [\w.]+: )[\w+/=]{80,}$", r"\1eA==", all) for _, all, _ in rendered.values())
+    documents = dict.fromkeys(text for all in texts for text in all.split("\n---\n"))
     masters = sum("kind: StatefulSet\nmetadata:\n  name: test-server-master\n" in text for text in documents)
     file = tmp_path / "all.yaml"
     file.write_text("\n---\n".join(documents))
@@ -99,8 +103,8 @@ def test_pods_have_the_documented_names_and_peers(rendered: dict[tuple[str, str]
 
 
 def test_the_chaos_test_case_has_valid_options():
-    settings = "chaosTestCase.enabled=true,chaosTestCase.duration=90s,chaosTestCase.jobs=3,tls.enabled=true"
-    _, text, _ = template("helm4", f"{settings},{SECRETS}", "--show-only", "templates/chaos-test-case.yaml")
+    settings = "chaosTestCase.enabled=true,chaosTestCase.duration=90s,chaosTestCase.jobs=3"
+    _, text, _ = template("helm4", settings, "--show-only", "templates/chaos-test-case.yaml")
     assert "kind: Job\nmetadata:\n  name: test-chaos-test-case\n" in text
     assert "backoffLimit: 0" in text
     assert "restartPolicy: Never" in text
@@ -108,12 +112,13 @@ def test_the_chaos_test_case_has_valid_options():
     given = dict(re.findall(r"^ +- (--[a-z-]+)=(.*)$", text, re.MULTILINE))
     assert (given["--duration"], given["--jobs"], given["--advertise-host"]) == ("90s", "3", "$(POD_IP)")
     assert given.keys() <= {option for parameter in chaos.cli.params for option in parameter.opts}
-    variables = {parameter.envvar for parameter in chaos.cli.params if parameter.envvar}
-    assert set(re.findall(r"TIFLOW_[A-Z_]+", text)) == variables
+    assert set(re.findall(r"TIFLOW_[A-Z_]+", text)) == {"TIFLOW_MASTER_ADDRS", "TIFLOW_CA_PATH", "TIFLOW_TOKEN_FILE"}
 
 
-@pytest.mark.parametrize("name", ["everything", "chaos with tls"])
-def test_the_settings_of_pods_are_valid(name: str, rendered: dict[tuple[str, str], Output], tmp_path: Path):
+@pytest.mark.parametrize("name", ["defaults", "insecure"])
+def test_the_settings_of_pods_are_valid_and_secure_by_default(
+    name: str, rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
     for kind, load, others in (
         ("master", load_master, {"addr": "0.0.0.0:10240", "advertise_addr": "m0:10240"}),
         ("executor", load_executor, {"addr": "0.0.0.0:10241", "advertise_addr": "e0:10241", "join": ("m0:10240",)}),
@@ -122,7 +127,7 @@ def test_the_settings_of_pods_are_valid(name: str, rendered: dict[tuple[str, str
         assert text
         file = tmp_path / f"{kind}.toml"
         file.write_text(dedent(text[1]))
-        assert load(str(file), **others).security.insecure == (name == "everything")
+        assert load(str(file), **others).security.insecure == (name == "insecure")
 
 
 def test_a_setting_restarts_only_the_pods_that_use_it():
@@ -143,14 +148,71 @@ def test_invalid_values_are_rejected_with_the_name_of_the_key():
         assert INVALID[settings] in stderr, f"{helm}, {settings}: {stderr}"
 
 
-def test_only_executors_can_read_their_key():
-    _, text, _ = template("helm4", "tls.enabled=true,tls.serverMasterSecret=m,tls.executorSecret=e")
-    (executor,) = (document for document in text.split("\n---\n") if re.search(r"secretName: e\b", document))
-    assert "--sandbox-user=tiflow-task" in executor
-    assert "defaultMode: 0400" in executor
-    assert "fsGroup:" not in executor
+def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "everything"][1])
+    pod, secrets = manifests.pod("StatefulSet", "test-executor"), manifests.secrets()
+    files = {path: file for volume in pod["volumes"] for path, file in manifests.files(volume).items()}
+
+    assert files.keys() == {"executor.toml", "ca.crt", "token"}
+    assert files["token"] == (secrets["test-join"]["token"], 0o400)
+    assert "--sandbox-user=tiflow-task" in pod["containers"][0]["args"]
+    assert "fsGroup" not in pod["securityContext"]
+    assert re.findall(r"'(?:secretName|secretKeyRef)': '?([^,']+)", str(pod)) == ["test-join"]
+    assert secrets["test-join"].keys() == {"ca.crt", "token"}, "the node of an executor can read the whole Secret"
 
 
-def test_the_passwords_of_the_database_are_kept_like_its_volume(rendered: dict[tuple[str, str], Output]):
-    (secret,) = (text for text in rendered["helm4", "defaults"][1].split("\n---\n") if "kind: Secret" in text)
-    assert "helm.sh/resource-policy: keep" in secret
+def test_masters_accept_the_generated_keys_and_tokens(rendered: dict[tuple[str, str], Output], tmp_path: Path):
+    manifests = Manifests(rendered["helm3", "defaults"][1])
+    for volume in manifests.pod("StatefulSet", "test-server-master")["volumes"]:
+        for path, (text, _) in manifests.files(volume).items():
+            (tmp_path / path).write_text(text.replace('"/keys/', f'"{tmp_path}/'))
+    config = load_master(str(tmp_path / "master.toml"), data_dir=str(tmp_path / "data"))
+
+    identity = Identity(config)
+
+    assert identity.auth == "required"
+    assert len({token.digest for token in identity.configured}) == 3
+
+
+def test_prometheus_sends_its_token_only_to_masters(rendered: dict[tuple[str, str], Output]):
+    objects = Manifests(rendered["helm4", "everything"][1]).objects
+    for endpoint in objects["ServiceMonitor", "test-server-master"]["spec"]["endpoints"]:
+        assert endpoint["authorization"] == {"credentials": {"name": "test-metrics", "key": "token"}}
+        ca = {"secret": {"name": "test-metrics", "key": "ca.crt"}}
+        assert endpoint["tlsConfig"] == {"ca": ca, "serverName": MASTER_HOST}
+    assert "authorization" not in str(objects["PodMonitor", "test-executor"])
+
+
+def test_with_own_secrets_the_chart_creates_no_keys(rendered: dict[tuple[str, str], Output]):
+    text = rendered["helm4", "own secrets"][1]
+    assert Manifests(text).secrets().keys() == {"test-metastore-framework-mysql"}
+    assert not re.search(r"ame: test-(ca|join|metrics)\b", text)
+
+
+def test_secrets_are_kept_like_the_volumes(rendered: dict[tuple[str, str], Output]):
+    objects = Manifests(rendered["helm4", "defaults"][1]).objects
+    annotations = [one["metadata"]["annotations"] for (kind, _), one in objects.items() if kind == "Secret"]
+    assert annotations == [{"helm.sh/resource-policy": "keep"}] * 5
+
+
+def test_an_upgrade_keeps_keys_and_tokens(rendered: dict[tuple[str, str], Output], tmp_path: Path):
+    installed = Manifests(rendered["helm3", "defaults"][1])
+    before = installed.secrets()
+    del installed.objects["Secret", "test-metrics"]
+
+    with api_server(installed, tmp_path) as options:
+        code, text, stderr = template("helm3", "", *options)
+
+    assert code == 0, stderr
+    after = Manifests(text).secrets()
+    assert (after["test-ca"], after["test-join"]) == (before["test-ca"], before["test-join"])
+    assert after["test-metrics"]["token"] != before["test-metrics"]["token"]
+    assert after["test-metrics"]["ca.crt"] == before["test-ca"]["tls.crt"]
+
+
+def test_an_upgrade_of_insecure_pods_is_refused_with_a_remedy(
+    rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    with api_server(Manifests(rendered["helm3", "insecure"][1]), tmp_path) as options:
+        assert "run `kubectl delete statefulset" in template("helm3", "", *options)[2]
+        assert template("helm3", "security.insecure=true", *options)[0] == 0

@@ -11,6 +11,7 @@ import pytest
 
 from tests.deploy.tools import ENGINE, run
 from tiflow.rpc import certificates
+from tiflow.security.principal import MASTER, Principal
 
 PROGRAM = (ENGINE / "docker" / "health.sh").read_text()
 CLOSED_PORT = 1  #: a port on which no process listens
@@ -56,7 +57,7 @@ def healthy(http: int, executor: int = CLOSED_PORT) -> bool:
 
 def test_a_master_is_healthy_if_it_is_ready(serve: Callable[..., Master], tmp_path: Path):
     certificates.create_authority(tmp_path, days=1)
-    _, cert_path, key_path = certificates.issue(tmp_path, "m0", ["m0.example"], days=1)
+    _, cert_path, key_path = certificates.issue(tmp_path, Principal(MASTER, "m0"), ["m0.example"], days=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert_path, key_path)
     plain, secure = serve(), serve(context)

@@ -38,6 +38,8 @@ case " $* " in
     echo "prepare running healthy"
     echo "server-master-0 $(cat "$FAKE/master")"
     echo "executor-0 running healthy" ;;
+*" cat /keys/"*.token*) cat "$FAKE/token" ;;
+*" cat /keys/ca.pem "*) echo CA ;;
 *" logs "*) echo "some logs: $*" ;;
 *" executor list --json"*) for i in 1 2 3 4; do echo '"state":"alive"'; done ;;
 esac
@@ -62,6 +64,7 @@ class FakeDocker:
             images="dataflow:test\nmysql:8.4",
             services="",
             data="",
+            token="tf_secret",
             master="running unhealthy",
             # as if the cluster itself used them: other processes on this machine may do so
             ports="\n".join(f'"HostPort":"{port}"' for port in PORTS),
@@ -84,6 +87,7 @@ class FakeDocker:
         own = {
             "PATH": f"{self.directory / 'bin'}:{os.environ['PATH']}",
             "FAKE": str(self.directory),
+            "XDG_CONFIG_HOME": str(self.directory / "config"),
             "COMPOSE_REAL": tool("venv/bin/docker-compose"),
         }
         done = run("bash", script, *argv, cwd=cwd, env=known | own | environment)
@@ -120,6 +124,23 @@ def test_a_file_is_searched_in_the_current_directory_and_then_in_the_repository(
     assert len(docker.calls("up --detach")) == 2
     assert nowhere[0] == 1
     assert "3m3e.yaml: there is no such file, neither here nor in" in nowhere[1]
+
+
+def test_the_token_for_clients_is_saved_privately_and_removed_with_the_cluster(docker: FakeDocker, tmp_path: Path):
+    tokens = tmp_path / "config/tiflow/tokens"
+
+    _, output = docker.run_engine("deploy", "3m1e.yaml")
+
+    assert f"{tokens}/127.0.0.1:10240\n" in output
+    assert "tf_secret" not in output
+    for port in (10240, 11240, 12240):
+        file = tokens / f"127.0.0.1:{port}"
+        assert (file.read_text(), file.stat().st_mode & 0o777) == ("tf_secret\n", 0o600)
+        assert Path(f"{file}.ca.pem").read_text() == "CA\n"
+
+    (tokens / "127.0.0.1:10240").write_text("of another cluster")
+    assert docker.run_engine("stop", "3m1e.yaml")[0] == 0
+    assert sorted(path.name for path in tokens.iterdir()) == ["127.0.0.1:10240", "127.0.0.1:10240.ca.pem"]
 
 
 def test_services_that_are_not_in_the_file_are_removed_and_listed(docker: FakeDocker):

@@ -42,6 +42,12 @@ from tiflow.startup import importing
 @click.option("--ca-key-path", metavar="FILE", help="Private key of the CA, to sign for this master and executors.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
+@click.option(
+    "--tokens",
+    metavar="NAME:ROLE:FILE",
+    multiple=True,
+    help="Accept the token in FILE; may be repeated. See `tiflow token generate`.",
+)
 @click.option("--insecure", is_flag=True, default=None, help="Use no TLS, and let every caller do anything.")
 @click.option(
     "--restore-from-metadata",

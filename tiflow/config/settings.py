@@ -288,6 +288,8 @@ def load_master(path: str | None, **overrides: Any) -> MasterConfig:
     peers, raft_port, finalize_after, metadata_url, log_level, log_file, insecure, ca_path, cert_path, key_path. A
     list may be given as a comma-separated string, or as a sequence of such strings.
     """
+    if overrides.get("tokens"):
+        overrides["tokens"] = [_parse_token_option(text) for text in overrides["tokens"]]
     config, where = _load(path, MasterConfig, overrides, _MASTER_OVERRIDES)
     return check_master(config, where)
 
@@ -518,6 +520,7 @@ _SHARED_OVERRIDES = {
 _MASTER_OVERRIDES = _SHARED_OVERRIDES | {
     "http_addr": "http-addr",
     "ca_key_path": "security.ca-key-path",
+    "tokens": "security.tokens",
     "peers": "raft.peers",
     "raft_port": "raft.port",
     "finalize_after": "raft.finalize-after",
@@ -564,6 +567,13 @@ def _load(
         return msgspec.convert(tree, kind), where
     except msgspec.ValidationError as error:
         raise type_error(error, tree, where) from None
+
+
+def _parse_token_option(text: str) -> dict[str, str]:
+    parts = text.split(":", 2)
+    if len(parts) < 3:  # without the text, which may be a token
+        raise InvalidArgument("--tokens: must be NAME:ROLE:FILE, for example prometheus:metrics:/etc/metrics-token")
+    return dict(zip(("name", "role", "file"), parts, strict=True))
 
 
 def _addresses(addr: str, advertise_addr: str, where: Where) -> tuple[str, str]:

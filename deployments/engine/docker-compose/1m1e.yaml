@@ -10,17 +10,23 @@ services:
     environment: {MASTERS: "1"}
   server-master-0:
     extends: {file: base.yaml, service: master}
-    command: [master, --config, /config/master.toml, --name, server-master-0, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-0:10240"]
+    command: [--name, server-master-0, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-0:10240"]
     depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
     volumes: ["${TIFLOW_DATA:-/tmp/df/master}/1:/tmp/df/master"]
     ports: ["127.0.0.1:10240:10240", "127.0.0.1:10250:10250"]
   executor-0:
     extends: {file: base.yaml, service: executor}
-    command: [executor, --config, /config/executor.toml, --sandbox-user, tiflow-task, --name, executor-0, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
+    command: [--name, executor-0, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
     depends_on: {server-master-0: {condition: service_started}}
+    volumes: ["keys-executor-0:/keys:ro"]
 
 networks:
   database: {internal: true}
 
 volumes:
   mysql: {}
+  keys-masters: {}
+  keys-executor-0: {}
+  keys-executor-1: {}
+  keys-executor-2: {}
+  keys-prometheus: {}

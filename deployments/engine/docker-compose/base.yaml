@@ -8,7 +8,7 @@ services:
       MYSQL_USER: tiflow
       MYSQL_PASSWORD: ${TIFLOW_MYSQL_PASSWORD:-tiflow}
     volumes: ["mysql:/var/lib/mysql"]
-    # Only masters can connect: tasks could try the default passwords.
+    # Executors cannot connect: tasks could try the default passwords.
     networks: [database]
     healthcheck:
       test: ["CMD-SHELL", "mysqladmin -h127.0.0.1 -utiflow -p\"$$MYSQL_PASSWORD\" ping"]
@@ -17,23 +17,31 @@ services:
       retries: 60
     restart: unless-stopped
 
-  # Docker creates missing bind mounts as root, but masters do not run as root. This container keeps running, so that
-  # Docker starts it again after a reboot, which may have emptied /tmp.
+  # Creates the keys and tokens, and the data directories: Docker creates missing bind mounts as root, but masters do not
+  # run as root. This container keeps running, so that Docker starts it again after a reboot, which may have emptied /tmp.
   prepare:
     image: ${TIFLOW_IMAGE:-dataflow:test}
     user: "0:0"
-    entrypoint: ["tini", "--", "sh", "-ceu"]
-    command: ["for n in $$MASTERS; do install -d -o 10001 -g 10001 -m 0700 /masters/$$n; done; exec sleep infinity"]
+    entrypoint: [tini, --, sh, /prepare.sh]
     environment: {MASTERS: "1"}
-    volumes: ["${TIFLOW_DATA:-/tmp/df/master}:/masters"]
+    volumes:
+      - ./prepare.sh:/prepare.sh:ro
+      - ${TIFLOW_DATA:-/tmp/df/master}:/masters
+      - keys-masters:/keys/masters
+      - keys-executor-0:/keys/executor-0
+      - keys-executor-1:/keys/executor-1
+      - keys-executor-2:/keys/executor-2
+      - keys-prometheus:/keys/prometheus
+    tmpfs: [/run]
     labels: {tiflow.data: "${TIFLOW_DATA:-/tmp/df/master}"}
     network_mode: none
     read_only: true
     cap_drop: [ALL]
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     healthcheck:
-      test: ["CMD-SHELL", "for n in $$MASTERS; do test $$(stat -c %u /masters/$$n) = 10001 || exit 1; done"]
+      test: [CMD, test, -e, /run/ready]
       interval: 5s
+      start_period: 60s
     restart: unless-stopped
 
   process:
@@ -47,13 +55,25 @@ services:
 
   master:
     extends: process
+    entrypoint:
+      - /tiflow
+      - master
+      - --config=/config/master.toml
+      - --ca-path=/keys/ca.pem
+      - --ca-key-path=/keys/ca-key.pem
+      - --tokens=ops:admin:/keys/ops.token
+      - --tokens=prometheus:metrics:/keys/prometheus.token
+      - --tokens=executor-0:join:/keys/executor-0.token
+      - --tokens=executor-1:join:/keys/executor-1.token
+      - --tokens=executor-2:join:/keys/executor-2.token
     networks: [default, database]
     environment:
       TIFLOW_METADATA_URL: mysql+pymysql://tiflow:${TIFLOW_MYSQL_PASSWORD:-tiflow}@mysql:3306/tiflow
-    volumes: ["./config:/config:ro"]
+    volumes: ["./config:/config:ro", "keys-masters:/keys:ro"]
 
   executor:
     extends: process
+    entrypoint: [/tiflow, executor, --config=/config/executor.toml, --sandbox-user=tiflow-task, --ca-path=/keys/ca.pem, --token-file=/keys/token]
     # To run tasks as the user tiflow-task. Docker gives capabilities only to root. Tasks have none.
     user: "0:0"
     cap_add: [CHOWN, KILL, SETGID, SETUID]

@@ -9,8 +9,12 @@ services:
     volumes:
       - ./monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+      - keys-prometheus:/keys:ro
       - prometheus:/prometheus
+    # Not the network of the executors: Prometheus and Grafana have no login.
+    networks: [database, monitoring]
     ports: ["127.0.0.1:9090:9090"]
+    depends_on: {prepare: {condition: service_healthy}}
     restart: unless-stopped
   grafana:
     image: ${TIFLOW_GRAFANA_IMAGE:-grafana/grafana:12.1.0}
@@ -22,9 +26,13 @@ services:
       - ./monitoring/datasources.yml:/etc/grafana/provisioning/datasources/tiflow.yml:ro
       - ./monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/tiflow.yml:ro
       - ../monitoring/dashboard.json:/var/lib/grafana/dashboards/tiflow.json:ro
+    networks: [monitoring]
     ports: ["127.0.0.1:3000:3000"]
     depends_on: [prometheus]
     restart: unless-stopped
+
+networks:
+  monitoring: {}
 
 volumes:
   prometheus: {}

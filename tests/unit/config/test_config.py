@@ -77,6 +77,16 @@ def test_the_documented_options_fit_the_settings_for_docker_compose():
     assert (executor.join, executor.advertise_addr) == (("ip0:10240",), "ip1:10241")
 
 
+def test_tokens_can_be_options_of_a_master():
+    (token,) = load_master(None, tokens=("e-*:join:/keys/a:b",)).security.tokens
+
+    assert (token.name, token.role, token.file) == ("e-*", "join", "/keys/a:b")
+    with pytest.raises(InvalidArgument, match="--tokens: must be NAME:ROLE:FILE"):
+        load_master(None, tokens=("/keys/a",))
+    with pytest.raises(InvalidArgument, match="--tokens: role"):
+        load_master(None, tokens=("ops:boss:/keys/a",))
+
+
 def test_the_commented_files_contain_the_defaults():
     master, executor = load_master(str(ROOT / "conf/master.toml")), load_executor(str(ROOT / "conf/executor.toml"))
 

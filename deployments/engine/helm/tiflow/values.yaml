@@ -32,7 +32,8 @@ executor:
   # Tasks that run at the same time. 0: number of cores of the container
   slots: 0
   # User of the image that runs the tasks. The executor then runs as root with four capabilities, which the Pod Security
-  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor and can read its key.
+  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor and can read its key
+  # and the join token.
   taskUser: tiflow-task
   labels: {}
   # Additional settings (TOML, see conf/executor.toml). The chart sets addresses, join, data-dir and [security].
@@ -73,20 +74,20 @@ metadata:
   # With mysql.enabled = false: name of a Secret whose key `url` is mysql+pymysql://USER:PASSWORD@HOST/DATABASE
   externalUrlSecret: ""
 
-# Mutual TLS on all ports. Each Secret contains ca.crt, tls.crt and tls.key.
-tls:
-  enabled: false
-  # Host names in the certificates. Masters: *.RELEASE-server-master.NAMESPACE.svc, RELEASE-server-master-api and
-  # localhost. Executors: *.RELEASE-executor.NAMESPACE.svc.
-  serverMasterSecret: ""
-  executorSecret: ""
-  # For `helm test` and chaosTestCase: a certificate of their own from the same authority. Empty: there is no test.
-  clientSecret: ""
-  certManager:
-    # Create the Secrets with cert-manager.
-    enabled: false
-    issuerRef: {kind: Issuer, name: ""}
-    duration: 2160h
+# All connections use TLS, and callers need a token. The chart creates each Secret that is not named here, and keeps it.
+# Tools that only render the chart, such as Argo CD, would get new ones each time: name all four (docs/kubernetes.md).
+security:
+  # tls.crt and tls.key of the certificate authority (CA). Only masters get it.
+  caSecret: ""
+  # Each of these has a `token` from `tiflow token generate`, and `ca.crt`, a copy of tls.crt of the CA.
+  # For executors, to join:
+  joinSecret: ""
+  # For Prometheus:
+  metricsSecret: ""
+  # For `helm test` and chaosTestCase, with the role submitter:
+  testSecret: ""
+  # true: no TLS and no tokens. Anyone who reaches the ports, including every task, can do everything.
+  insecure: false
 
 networkPolicy:
   # Allow connections to masters and executors only from this release and from pods with these labels.

@@ -2,7 +2,6 @@
 {{ .Values.image.repository }}:{{ .Values.image.tag }}
 {{- end }}
 
-{{/* gRPC accepts a wildcard certificate only if several labels follow the *, so addresses end in NAMESPACE.svc */}}
 {{- define "tiflow.masters" -}}{{ .Release.Name }}-server-master{{- end }}
 {{- define "tiflow.executors" -}}{{ .Release.Name }}-executor{{- end }}
 {{- define "tiflow.mysql" -}}{{ .Release.Name }}-metastore-framework-mysql{{- end }}
@@ -67,7 +66,18 @@ data-dir = "/data"
 [http]
 allowed-hosts = ["{{ $api }}", "{{ $api }}.{{ .Release.Namespace }}", "{{ $api }}.{{ .Release.Namespace }}.svc"]
 {{ end }}
-{{- include "tiflow.security" . }}
+[security]
+{{- if .Values.security.insecure }}
+insecure = true
+{{- else }}
+ca-path = "/keys/ca.crt"
+ca-key-path = "/keys/ca.key"
+tokens = [
+  { name = "{{ include "tiflow.executors" . }}-*", role = "join", file = "/keys/join" },
+  { name = "prometheus", role = "metrics", file = "/keys/metrics" },
+  { name = "helm-test", role = "submitter", file = "/keys/test" },
+]
+{{- end }}
 {{- end }}
 
 {{- define "tiflow.executorToml" -}}
@@ -76,28 +86,35 @@ slots = {{ int .Values.executor.slots }}
 drain-timeout = "{{ sub (int .Values.executor.terminationGracePeriodSeconds) 10 }}s"
 {{ with .Values.executor.config }}{{ . }}
 {{ end }}
-{{- include "tiflow.security" . }}
-{{- end }}
-
-{{- define "tiflow.security" -}}
-{{- if .Values.tls.enabled }}
 [security]
-ca-path = "/certs/ca.crt"
-cert-path = "/certs/tls.crt"
-key-path = "/certs/tls.key"
-{{- else }}
-[security]
-# Connections are not encrypted or authenticated: see tls.enabled and networkPolicy.enabled of the chart.
+{{- if .Values.security.insecure }}
 insecure = true
+{{- else }}
+ca-path = "/keys/ca.crt"
+token-file = "/keys/token"
 {{- end }}
 {{- end }}
 
-{{- define "tiflow.masterSecret" -}}
-{{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-server-master-tls{{ else }}{{ required "tls.serverMasterSecret: name the Secret with the masters' ca.crt, tls.crt and tls.key, or set tls.certManager.enabled" .Values.tls.serverMasterSecret }}{{ end }}
+{{/* "true" unless security.insecure is set */}}
+{{- define "tiflow.secure" -}}
+{{- if hasKey .Values "tls" }}
+{{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/kubernetes.md)" }}
 {{- end }}
-{{- define "tiflow.executorSecret" -}}
-{{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-executor-tls{{ else }}{{ required "tls.executorSecret: name the Secret with the executors' ca.crt, tls.crt and tls.key, or set tls.certManager.enabled" .Values.tls.executorSecret }}{{ end }}
+{{- if not .Values.security.insecure }}true{{ end }}
 {{- end }}
-{{- define "tiflow.clientSecret" -}}
-{{- if .Values.tls.certManager.enabled }}{{ .Release.Name }}-client-tls{{ else }}{{ required "tls.clientSecret: name the Secret with a client's ca.crt, tls.crt and tls.key, or set tls.certManager.enabled" .Values.tls.clientSecret }}{{ end }}
+
+{{/* (root, purpose): name of the Secret; the purposes are ca, join, metrics and test */}}
+{{- define "tiflow.secret" -}}
+{{- $root := index . 0 }}
+{{- get $root.Values.security (printf "%sSecret" (index . 1)) | default (printf "%s-%s" $root.Release.Name (index . 1)) }}
+{{- end }}
+
+{{/* (root, purpose, mode of the token): the volume with a token and the certificate of the CA */}}
+{{- define "tiflow.tokenVolume" -}}
+- name: keys
+  secret:
+    secretName: {{ include "tiflow.secret" . }}
+    items:
+      - {key: ca.crt, path: ca.crt, mode: 0444}
+      - {key: token, path: token, mode: {{ index . 2 }}}
 {{- end }}

@@ -45,10 +45,9 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" $ | quote }}}
-            {{- if $.Values.tls.enabled }}
-            - {name: TIFLOW_CA_PATH, value: /certs/ca.crt}
-            - {name: TIFLOW_CERT_PATH, value: /certs/tls.crt}
-            - {name: TIFLOW_KEY_PATH, value: /certs/tls.key}
+            {{- if not $.Values.security.insecure }}
+            - {name: TIFLOW_CA_PATH, value: /keys/ca.crt}
+            - {name: TIFLOW_TOKEN_FILE, value: /keys/token}
             {{- end }}
           ports:
             - {name: source, containerPort: 10260, protocol: TCP}
@@ -56,15 +55,14 @@ spec:
           securityContext: {{- include "tiflow.containerSecurity" $ | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
-            {{- if $.Values.tls.enabled }}
-            - {name: certs, mountPath: /certs, readOnly: true}
+            {{- if not $.Values.security.insecure }}
+            - {name: keys, mountPath: /keys, readOnly: true}
             {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if $.Values.tls.enabled }}
-        - name: certs
-          secret: {secretName: {{ include "tiflow.clientSecret" $ }}, defaultMode: 0440}
+        {{- if not $.Values.security.insecure }}
+        {{- include "tiflow.tokenVolume" (list $ "test" "0440") | nindent 8 }}
         {{- end }}
 {{- end }}
 {{- end }}

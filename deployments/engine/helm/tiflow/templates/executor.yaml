@@ -49,7 +49,7 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ int .Values.executor.terminationGracePeriodSeconds }}
       {{- if .Values.executor.taskUser }}
-      # Kubernetes gives capabilities only to root. fsGroup would make the key readable by a group.
+      # Kubernetes gives capabilities only to root. fsGroup would make the join token readable by a group.
       securityContext:
         runAsUser: 0
         runAsGroup: 0
@@ -111,7 +111,8 @@ spec:
           startupProbe:
             tcpSocket: {port: grpc}
             periodSeconds: 2
-            failureThreshold: 60
+            # a new executor listens only after the masters have given it a certificate
+            failureThreshold: 300
           resources: {{- toYaml .Values.executor.resources | nindent 12 }}
           {{- $security := include "tiflow.containerSecurity" . | fromYaml }}
           {{- if .Values.executor.taskUser }}
@@ -122,17 +123,19 @@ spec:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
             - {name: config, mountPath: /config, readOnly: true}
-            {{- if .Values.tls.enabled }}
-            - {name: certs, mountPath: /certs, readOnly: true}
+            {{- if not .Values.security.insecure }}
+            - {name: keys, mountPath: /keys, readOnly: true}
             {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
         - name: config
-          configMap: {name: {{ .Release.Name }}-config}
-        {{- if .Values.tls.enabled }}
-        - name: certs
-          secret: {secretName: {{ include "tiflow.executorSecret" . }}, defaultMode: 0400}
+          configMap:
+            name: {{ .Release.Name }}-config
+            # tasks can read this volume, and the settings of masters may contain passwords
+            items: [{key: executor.toml, path: executor.toml}]
+        {{- if not .Values.security.insecure }}
+        {{- include "tiflow.tokenVolume" (list $ "join" "0400") | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -1,5 +1,5 @@
 {{- $masters := include "tiflow.masters" . }}
-{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
+{{- $scheme := ternary "HTTP" "HTTPS" .Values.security.insecure }}
 # DNS names of the masters. They must exist before the masters are ready, because masters use them to form the cluster.
 apiVersion: v1
 kind: Service
@@ -105,10 +105,9 @@ spec:
                   name: {{ ternary (include "tiflow.mysql" .) .Values.metadata.externalUrlSecret .Values.metadata.mysql.enabled }}
                   key: url
             {{- end }}
-            {{- if .Values.tls.enabled }}
-            - {name: TIFLOW_CA_PATH, value: /certs/ca.crt}
-            - {name: TIFLOW_CERT_PATH, value: /certs/tls.crt}
-            - {name: TIFLOW_KEY_PATH, value: /certs/tls.key}
+            {{- if not .Values.security.insecure }}
+            - {name: TIFLOW_CA_PATH, value: /keys/ca.crt}
+            - {name: TIFLOW_TOKEN_FILE, value: /data/admin-token}
             {{- end }}
           ports:
             - {name: grpc, containerPort: 10240, protocol: TCP}
@@ -134,17 +133,29 @@ spec:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
             - {name: config, mountPath: /config, readOnly: true}
-            {{- if .Values.tls.enabled }}
-            - {name: certs, mountPath: /certs, readOnly: true}
+            {{- if not .Values.security.insecure }}
+            - {name: keys, mountPath: /keys, readOnly: true}
             {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
         - name: config
-          configMap: {name: {{ .Release.Name }}-config}
-        {{- if .Values.tls.enabled }}
-        - name: certs
-          secret: {secretName: {{ include "tiflow.masterSecret" . }}, defaultMode: 0440}
+          configMap:
+            name: {{ .Release.Name }}-config
+            items: [{key: master.toml, path: master.toml}]
+        {{- if not .Values.security.insecure }}
+        - name: keys
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: {{ include "tiflow.secret" (list . "ca") }}
+                  items: [{key: tls.crt, path: ca.crt}, {key: tls.key, path: ca.key}]
+              {{- range $purpose := list "join" "metrics" "test" }}
+              - secret:
+                  name: {{ include "tiflow.secret" (list $ $purpose) }}
+                  items: [{key: token, path: {{ $purpose }}}]
+              {{- end }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -19,9 +19,15 @@ spec:
       interval: {{ $.Values.serviceMonitor.interval }}
       relabelings:
         - {targetLabel: job, replacement: {{ include "tiflow.masters" $ }}{{ $suffix }}}
-      {{- if $.Values.tls.enabled }}
+      {{- if not $.Values.security.insecure }}
       scheme: https
-      tlsConfig: {insecureSkipVerify: true}
+      {{- $secret := include "tiflow.secret" (list $ "metrics") }}
+      authorization:
+        credentials: {name: {{ $secret }}, key: token}
+      tlsConfig:
+        ca: {secret: {name: {{ $secret }}, key: ca.crt}}
+        # a name in the certificate of each master, and in no other
+        serverName: master.tiflow.invalid
       {{- end }}
     {{- end }}
 {{- if .Values.serviceMonitor.executors }}
@@ -40,8 +46,9 @@ spec:
   podMetricsEndpoints:
     - port: http
       interval: {{ .Values.serviceMonitor.interval }}
-      {{- if .Values.tls.enabled }}
+      {{- if not .Values.security.insecure }}
       scheme: https
+      # executors have no name in common, and Prometheus sends them no token
       tlsConfig: {insecureSkipVerify: true}
       {{- end }}
 {{- end }}

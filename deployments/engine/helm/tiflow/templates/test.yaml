@@ -1,4 +1,3 @@
-{{- if or (not .Values.tls.enabled) .Values.tls.certManager.enabled .Values.tls.clientSecret }}
 # `helm test RELEASE` checks that the masters have a leader, that an executor has joined, and that a job runs.
 apiVersion: v1
 kind: Pod
@@ -32,10 +31,9 @@ spec:
           {{- end }}
       env:
         - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
-        {{- if .Values.tls.enabled }}
-        - {name: TIFLOW_CA_PATH, value: /certs/ca.crt}
-        - {name: TIFLOW_CERT_PATH, value: /certs/tls.crt}
-        - {name: TIFLOW_KEY_PATH, value: /certs/tls.key}
+        {{- if not .Values.security.insecure }}
+        - {name: TIFLOW_CA_PATH, value: /keys/ca.crt}
+        - {name: TIFLOW_TOKEN_FILE, value: /keys/token}
         {{- end }}
       securityContext: {{- include "tiflow.containerSecurity" . | nindent 8 }}
       resources:
@@ -43,14 +41,12 @@ spec:
         limits: {memory: 256Mi}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
-        {{- if .Values.tls.enabled }}
-        - {name: certs, mountPath: /certs, readOnly: true}
+        {{- if not .Values.security.insecure }}
+        - {name: keys, mountPath: /keys, readOnly: true}
         {{- end }}
   volumes:
     - name: tmp
       emptyDir: {}
-    {{- if .Values.tls.enabled }}
-    - name: certs
-      secret: {secretName: {{ include "tiflow.clientSecret" . }}, defaultMode: 0440}
+    {{- if not .Values.security.insecure }}
+    {{- include "tiflow.tokenVolume" (list $ "test" "0440") | nindent 4 }}
     {{- end }}
-{{- end }}

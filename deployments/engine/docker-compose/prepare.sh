@@ -1,0 +1,33 @@
+#!/bin/sh
+# Runs as root in the container `prepare`. Creates the data directories of the masters, and the keys and tokens that do
+# not exist yet. Each directory in /keys is a volume, which other containers mount as their /keys.
+set -eu
+MASTER_UID=10001 PROMETHEUS_UID=65534
+
+for number in $MASTERS; do
+    install -d -o $MASTER_UID -g $MASTER_UID -m 0700 "/masters/$number"
+done
+
+cd /keys/masters
+umask 077
+if ! test -e ca.pem; then
+    rm -f ca-key.pem # of a start that was interrupted
+    /tiflow cert ca .
+fi
+for name in ops prometheus executor-0 executor-1 executor-2; do
+    test -s "$name.token" || /tiflow token generate >"$name.token"
+done
+chown $MASTER_UID:$MASTER_UID ./*
+
+# give NAME UID: copies the certificate of the CA and the token NAME into the volume NAME
+give() {
+    install -C -m 0444 ca.pem "/keys/$1/ca.pem"
+    install -C -m 0400 -o "$2" -g "$2" "$1.token" "/keys/$1/token"
+}
+give prometheus $PROMETHEUS_UID
+for name in executor-0 executor-1 executor-2; do
+    give "$name" 0
+done
+
+touch /run/ready
+exec sleep infinity

@@ -1,0 +1,97 @@
+"""Reads the rendered helm chart, and converts its pods to services of docker-compose.
+
+The containers get the same arguments, environment, user, capabilities, host names and files as in Kubernetes.
+"""
+
+import os
+import re
+from base64 import b64decode
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+Object = dict[str, Any]
+Files = dict[str, tuple[str, int]]  #: text and mode, by path
+
+
+class Manifests:
+    def __init__(self, text: str) -> None:
+        documents = filter(None, yaml.load_all(text, yaml.CSafeLoader))
+        self.objects: dict[tuple[str, str], Object] = {
+            (one["kind"], one["metadata"]["name"]): one for one in documents
+        }
+
+    def secrets(self) -> dict[str, dict[str, str]]:
+        return {
+            name: one.get("stringData") or {key: b64decode(text).decode() for key, text in one["data"].items()}
+            for (kind, name), one in self.objects.items()
+            if kind == "Secret"
+        }
+
+    def pod(self, kind: str, name: str) -> Object:
+        spec: Object = self.objects[kind, name]["spec"]
+        return spec if kind == "Pod" else spec["template"]["spec"]
+
+    def files(self, volume: Object) -> Files:
+        """Return the files of a volume that is made of Secrets or a ConfigMap."""
+        projected = volume.get("projected", {"sources": [volume]})
+        files: Files = {}
+        for source in projected["sources"]:
+            if part := source.get("secret"):
+                data = self.secrets()[part.get("secretName") or part["name"]]
+            elif part := source.get("configMap"):
+                data = self.objects["ConfigMap", part["name"]]["data"]
+            else:
+                continue
+            for item in part["items"]:
+                files[item["path"]] = data[item["key"]], item.get("mode", projected.get("defaultMode", 0o644))
+        return files
+
+    def to_compose(self, directory: Path) -> Object:
+        """Create the volumes in `directory`, or update them. Pods that end have the profile `jobs`."""
+        services = {}
+        for (kind, name), one in self.objects.items():
+            if kind == "StatefulSet":
+                for pod in (f"{name}-{number}" for number in range(one["spec"]["replicas"])):
+                    host = f"{pod}.{one['spec']['serviceName']}.default.svc"
+                    networks = {"networks": {"default": {"aliases": [host]}}}
+                    services[pod] = self._service(self.pod(kind, name), pod, directory / pod) | networks
+            elif kind in ("Pod", "Job"):
+                services[name] = self._service(self.pod(kind, name), name, directory / name) | {"profiles": ["jobs"]}
+        return {"name": "tiflow", "services": services}
+
+    def _service(self, pod: Object, name: str, directory: Path) -> Object:
+        (container,), user = pod["containers"], pod["securityContext"]
+        # the variables without a value are the name and the address of the pod
+        environment = {one["name"]: one.get("value", name) for one in container["env"]}
+        volumes = {one["name"]: one for one in pod["volumes"]}
+        for mount in container["volumeMounts"]:
+            self._write(volumes.get(mount["name"], {}), directory / mount["name"], user.get("fsGroup"))
+        return {
+            "image": container["image"],
+            "hostname": name,
+            "entrypoint": container.get("command"),
+            "command": [
+                re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], one) for one in container["args"]
+            ],
+            "environment": environment,
+            "user": f"{user['runAsUser']}:{user['runAsGroup']}",
+            "read_only": container["securityContext"]["readOnlyRootFilesystem"],
+            "cap_drop": container["securityContext"]["capabilities"]["drop"],
+            "cap_add": container["securityContext"]["capabilities"].get("add", []),
+            "security_opt": ["no-new-privileges:true"],
+            "volumes": [
+                f"{directory / one['name']}:{one['mountPath']}:{'ro' if one.get('readOnly') else 'rw'}"
+                for one in container["volumeMounts"]
+            ],
+        }
+
+    def _write(self, volume: Object, directory: Path, group: int | None) -> None:
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            directory.chmod(0o777)
+        for path, (text, mode) in self.files(volume).items():
+            (directory / path).write_text(text)
+            os.chown(directory / path, 0, group or 0)
+            (directory / path).chmod(mode | (0o440 if group else 0))
