@@ -22,7 +22,6 @@ def install() -> None:
     """Add the timers to a master. It writes their sum per call to a file after every CALLS calls."""
     from tiflow.master import requests
     from tiflow.master.access.gate import Gate
-    from tiflow.master.access.limits import Allowance
 
     samples: dict[Any, list[int]] = {}
 
@@ -35,18 +34,16 @@ def install() -> None:
 
         return call
 
-    def leave(allowance: Allowance, size_bytes: int, real: Any = Allowance.leave) -> None:
-        began_ns = time.perf_counter_ns()
-        real(allowance, size_bytes)
-        samples.setdefault(real, []).append(time.perf_counter_ns() - began_ns)
-        if len(samples[real]) >= CALLS:
+    async def answer(*args: Any, real: Any = requests.Api.answer) -> Any:
+        if sum(map(len, list(samples.values())[:1])) >= CALLS:
             parts = [statistics.median(one) / 1_000 for one in samples.values() if len(one) > CALLS / 2]
-            Path("access.new").write_text(" ".join(map(str, parts)))
+            Path("access.new").write_text(" ".join(map(str, parts)))  # noqa: ASYNC240
             os.rename("access.new", "access")
             samples.clear()
+        return await real(*args)
 
     Gate.caller, requests.Api._admit = timed(Gate.caller), timed(requests.Api._admit)
-    requests.check_projects, Allowance.leave = timed(requests.check_projects), leave
+    requests.check_projects, requests.Api.answer = timed(requests.check_projects), answer
 
 
 def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:
@@ -62,18 +59,20 @@ def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:
 
 
 def main() -> None:
-    print(f"median µs per call; the goal is {GOAL_US}\n{'':38}one at a time  {AT_ONCE} at once")
-    for tls in (False, True):
-        with Cluster(masters=1, executors=0, tls=tls, patches={"m1": PATCH}) as cluster:
+    print(f"median µs per call, with the timers; the goal is {GOAL_US}")
+    print(f"{'':32}{'one at a time':>14}{f'{AT_ONCE} at once':>14}")
+    for kind in ("insecure", "loopback", "tls"):
+        options = {} if kind == "loopback" else {kind: True}
+        with Cluster(masters=1, executors=0, patches={"m1": PATCH}, **options) as cluster:
             admin = cluster.client()
             admin.run_command(["true"], id="job")
-            callers = {"certificate": admin} if tls else {}
+            callers = {"certificate": admin} if kind == "tls" else {}
             for name, projects in (("token", []), ("token for one project", ["default"])):
                 token = admin.tokens.create("user", "viewer", projects=projects)
                 callers[name] = tiflow.Client(cluster.master_addrs, token=token)
-            for name, client in callers.items():
+            for name, client in ({"nothing is checked": admin} if kind == "insecure" else callers).items():
                 times = (measure(cluster, client, at_once) for at_once in (1, AT_ONCE))
-                print(f"{'TLS' if tls else 'loopback':10}{name:28}" + "".join(f"{one:12.1f}" for one in times))
+                print(f"{kind:10}{name:22}" + "".join(f"{one:14.1f}" for one in times))
 
 
 if __name__ == "__main__":

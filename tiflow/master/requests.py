@@ -108,7 +108,8 @@ class Api:
             if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
                 return None
             allowance = self.limits.of(principal)
-            await allowance.enter(len(data), submits=right.submits)
+            if turn := allowance.enter(len(data), submits=right.submits):
+                await turn
             return allowance
         except (PermissionDenied, Throttled) as error:
             self._audit.record(principal, caller.peer, kind.__name__, error.code)

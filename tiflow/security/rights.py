@@ -1,5 +1,6 @@
 """The table of rights: who may call which gRPC method and HTTP route. One without a row is refused."""
 
+from functools import lru_cache
 from typing import Final
 
 from msgspec import Struct
@@ -228,6 +229,7 @@ RIGHTS: Final = {
 }
 
 
+@lru_cache(4_096)
 def check(principal: Principal, method: str) -> Right:
     """Return the row of a method. Raises PermissionDenied unless the kind or the role of the caller allows it."""
     right = RIGHTS.get(method)

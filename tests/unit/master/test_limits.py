@@ -7,29 +7,34 @@ import pytest
 from tests.principals import named
 from tiflow.errors import Throttled
 from tiflow.master.access import limits
-from tiflow.master.access.limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Limits
+from tiflow.master.access.limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Allowance, Limits
+
+
+async def enter(allowance: Allowance, size_bytes: int, *, submits: bool) -> None:
+    if turn := allowance.enter(size_bytes, submits=submits):
+        await turn
 
 
 async def test_a_flood_waits_for_its_own_calls_only():
     everyone = Limits(1)
     greedy, other = everyone.of(named("greedy")), everyone.of(named("other"))
-    calls = [asyncio.create_task(greedy.enter(1, submits=False)) for _ in range(WAITING_MAX)]
+    calls = [asyncio.create_task(enter(greedy, 1, submits=False)) for _ in range(WAITING_MAX)]
     await asyncio.sleep(0)
     everyone.forget_idle()
 
     assert sum(call.done() for call in calls) == CALLS_MAX
     with pytest.raises(Throttled):
-        await everyone.of(named("greedy")).enter(1, submits=False)
-    await other.enter(BYTES_MAX, submits=False)
+        await enter(everyone.of(named("greedy")), 1, submits=False)
+    await enter(other, BYTES_MAX, submits=False)
     with pytest.raises(Throttled):
-        await other.enter(1, submits=False)
+        await enter(other, 1, submits=False)
 
     for call in calls[CALLS_MAX:]:
         call.cancel()
     for _ in range(CALLS_MAX):
         greedy.leave(1)
     await asyncio.wait(calls)
-    await greedy.enter(BYTES_MAX, submits=False)
+    await enter(greedy, BYTES_MAX, submits=False)
 
 
 async def test_submissions_above_the_rate_wait(monkeypatch: pytest.MonkeyPatch):
@@ -37,7 +42,7 @@ async def test_submissions_above_the_rate_wait(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(limits, "BURST_S", 1_000)
     allowance = Limits(1).of(named("greedy"))
 
-    calls = [asyncio.create_task(allowance.enter(1, submits=submits)) for submits in (True, True, True, False)]
+    calls = [asyncio.create_task(enter(allowance, 1, submits=submits)) for submits in (True, True, True, False)]
     await asyncio.sleep(0)
 
     assert [call.done() for call in calls] == [True, True, False, True]

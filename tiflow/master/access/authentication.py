@@ -14,6 +14,7 @@ from tiflow.security.principal import MASTER, SUBMITTER, TASK, UNVERIFIED, USER,
 from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
+KNOWN_MAX = 4_096
 STREAMS_MAX = 4_096  #: of one principal
 NO_PROOF = (
     "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
@@ -40,6 +41,7 @@ class Authenticator:
         self._wall_ms = wall_ms
         self._indexed: tuple[Access | None, AccessToken | None] = None, None
         self._tokens: dict[str, AccessToken] = {}
+        self._known: dict[str, Principal] = {}  #: by the header of a token that was accepted
         self._streams: dict[Principal, set[asyncio.Timeout]] = {}
         self._questions = 0
 
@@ -54,9 +56,22 @@ class Authenticator:
         """By id: those of this master's files, and the replicated ones."""
         access, admin = self._machine.state.access, self._identity.admin
         if self._indexed[0] is not access or self._indexed[1] is not admin:
-            self._indexed = access, admin
+            self._indexed, self._known = (access, admin), {}
             self._tokens = {one.id: one for one in (admin, *self._identity.configured, *access.tokens)}
         return self._tokens
+
+    def known(self, header: str) -> Principal | None:
+        """Return the caller with this `authorization` header, if `remember` has it and it is still valid. The hashes
+        of strings are keyed, so the time of the lookup says nothing about a secret."""
+        principal = self._known.get(header)
+        if principal is None or self._indexed[0] is not self._machine.state.access:
+            return None
+        return None if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms() else principal
+
+    def remember(self, header: str, principal: Principal) -> None:
+        """Keep a principal that was just checked, until the tokens change."""
+        if principal.proof == "token" and principal.proof_id in self.tokens and len(self._known) < KNOWN_MAX:
+            self._known[header] = self.check(principal)
 
     async def authenticate(self, token: str, connected: Principal | None, name: str) -> Principal:
         """Return the caller. Also raises Unavailable if only a leader could know its token.

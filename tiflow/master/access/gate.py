@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from math import inf
 from typing import Any
 
 from msgspec import msgpack
@@ -39,11 +40,26 @@ class Gate:
     async def caller(self, method: str, context: Any) -> Caller:
         """Return the caller, or the one for which a follower calls. Raises TiflowError."""
         metadata, peer = dict(context.invocation_metadata() or ()), host_of(context.peer())
-        token, connected, forwarded = tokens.from_header(metadata.get(AUTHORIZATION, "")), None, ""
+        principal, forwarded = self.authenticator.known(metadata.get(AUTHORIZATION, "")), ""
+        if principal is None:
+            principal, peer, forwarded = await self._identify(method, context, metadata, peer)
+        left_s = context.time_remaining()
+        return Caller(principal, peer, inf if left_s is None else max(0.0, left_s - REASON_S), forwarded)
+
+    async def _identify(
+        self, method: str, context: Any, metadata: dict[str, Any], peer: str
+    ) -> tuple[Principal, str, str]:
+        """Return the principal, its host, and the name of the master that has forwarded the call."""
+        header, connected, forwarded = metadata.get(AUTHORIZATION), None, ""
         name = printable(metadata[USER]) if USER in metadata else ""
         try:
-            connected = None if token else self.connections.identify(context, metadata)
-            principal = await self.authenticator.authenticate(token, connected, name or peer)
+            if header and (token := tokens.from_header(header)):
+                principal = await self.authenticator.authenticate(token, None, name or peer)
+                self.authenticator.remember(header, principal)
+            elif connected := self.connections.identify(context, metadata):
+                principal = self.authenticator.check(connected)
+            else:
+                principal = await self.authenticator.authenticate("", None, name or peer)
             if FORWARDED in metadata and self._is_master(principal, context):
                 forwarded = printable(metadata[FORWARDED]) or MASTER
                 if ON_BEHALF in metadata:
@@ -54,8 +70,7 @@ class Gate:
         except (Unauthenticated, PermissionDenied) as error:
             self.audit.record(connected or STRANGER, peer, method, error.code)
             raise
-        left_s = context.time_remaining()
-        return Caller(principal, peer, float("inf") if left_s is None else max(0.0, left_s - REASON_S), forwarded)
+        return principal, peer, forwarded
 
     @asynccontextmanager
     async def admit(self, method: str, request: object, context: Any) -> AsyncIterator[None]:

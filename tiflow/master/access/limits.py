@@ -4,7 +4,9 @@ A call above a limit waits. It is refused, and its client repeats it, only if to
 """
 
 import asyncio
-import time
+from collections import deque
+from collections.abc import Awaitable
+from time import monotonic
 
 from tiflow.errors import Throttled
 from tiflow.security.principal import TASK, Principal
@@ -20,12 +22,13 @@ class Allowance:
     """What one principal uses. Rates follow the generic cell rate algorithm (ITU-T I.371)."""
 
     def __init__(self) -> None:
-        self._turns = asyncio.Semaphore(CALLS_MAX)
+        self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
         self._calls = self._bytes = 0
         self._call_due_s = self._submission_due_s = 0.0
 
-    async def enter(self, size_bytes: int, *, submits: bool) -> None:
-        """Wait for the turn of a call, which must end with `leave`. Raises Throttled."""
+    def enter(self, size_bytes: int, *, submits: bool) -> Awaitable[None] | None:
+        """Count a call, which must end with `leave`. Return what it must await first, if anything; if that is
+        canceled, the call has left. Raises Throttled."""
         if self._calls >= WAITING_MAX or self._bytes + size_bytes > BYTES_MAX:
             raise Throttled(
                 f"a caller may have at most {WAITING_MAX} requests with {BYTES_MAX >> 20} MiB under way, and this "
@@ -33,28 +36,35 @@ class Allowance:
             )
         self._calls += 1
         self._bytes += size_bytes
-        try:
-            await self._turns.acquire()
-        except BaseException:
-            self._calls -= 1
-            self._bytes -= size_bytes
-            raise
-        now_s = time.monotonic()
-        due_s = self._call_due_s = max(self._call_due_s, now_s) + 1 / CALLS_PER_S
+        now_s = monotonic()
+        due_s = self._call_due_s = (now_s if now_s > self._call_due_s else self._call_due_s) + 1 / CALLS_PER_S
         if submits:
             self._submission_due_s = max(self._submission_due_s, now_s) + 1 / SUBMISSIONS_PER_S
             due_s = max(due_s, self._submission_due_s)
-        if due_s > now_s + BURST_S:
-            try:
-                await asyncio.sleep(due_s - now_s - BURST_S)
-            except BaseException:
-                self.leave(size_bytes)
-                raise
+        if self._calls <= CALLS_MAX and due_s <= now_s + BURST_S:
+            return None
+        turn = asyncio.get_running_loop().create_future()
+        if self._calls > CALLS_MAX:
+            self._waiting.append(turn)
+        else:
+            turn.set_result(None)
+        return self._wait(turn, due_s - BURST_S, size_bytes)
+
+    async def _wait(self, turn: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
+        try:
+            await asyncio.shield(turn)
+            await asyncio.sleep(until_s - monotonic())
+        except BaseException:
+            if not turn.done():
+                self._waiting.remove(turn)
+            self.leave(size_bytes)
+            raise
 
     def leave(self, size_bytes: int) -> None:
         self._calls -= 1
         self._bytes -= size_bytes
-        self._turns.release()
+        if self._waiting and self._calls - len(self._waiting) < CALLS_MAX:
+            self._waiting.popleft().set_result(None)
 
     def is_idle(self, now_s: float) -> bool:
         return not self._calls and max(self._call_due_s, self._submission_due_s) <= now_s
@@ -73,5 +83,5 @@ class Limits:
         return self._allowances.get(key) or self._allowances.setdefault(key, Allowance())
 
     def forget_idle(self) -> None:
-        now_s = time.monotonic()
+        now_s = monotonic()
         self._allowances = {key: one for key, one in self._allowances.items() if not one.is_idle(now_s)}
