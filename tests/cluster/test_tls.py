@@ -4,6 +4,7 @@ import signal
 import ssl
 import urllib.request
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from time import time_ns
 
@@ -161,11 +162,12 @@ def test_peers_and_clients_report_a_master_that_has_the_certificate_of_an_execut
     for peer in ("m1", "m2"):  # of two masters, the one with the lower address opens the connection
         dialer, text = (peer, reason) if cluster.addresses[peer] < m3 else ("m3", "not allowed for executor m3")
         eventually(lambda: "raft_peer_refused" in cluster.log(dialer) and text in cluster.log(dialer), within_s=30)  # noqa: B023
-    of_all = cluster.cli("raft", "status", "--master-addrs", cluster.addresses["m1"], check=True)
+    ask_all = partial(cluster.cli, "raft", "status", "--master-addrs", cluster.addresses["m1"], check=True)
+    # for a moment, gRPC repeats that the connection was refused
+    of_all = eventually(lambda: (done := ask_all()) and reason in done.stderr and done)
     of_one = cluster.cli("raft", "status", "--master-addrs", cluster.addresses["m3"])
 
     assert "unreachable" in of_all.stdout
-    assert reason in of_all.stderr
     assert of_one.returncode == 7
     assert reason in of_one.stderr
     assert len(of_one.stderr.splitlines()) == 1

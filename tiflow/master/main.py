@@ -414,7 +414,7 @@ class _Master:
         if listener is None:
             yield ""
             return
-        gate = WebGate(self.gate, lambda: self.machine.state)
+        gate = WebGate(self.gate, self.api.limits, lambda: self.machine.state)
         app = application([*self.monitoring.routes(), *rest], gate.serve)
         addresses = (self.config.http_addr, *(member.address for member in self.members))
         hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]

@@ -1,6 +1,7 @@
 """Checks the object of a request, which the table of rights names, against the caller."""
 
 from contextlib import suppress
+from functools import cache
 from operator import attrgetter
 from typing import Any
 
@@ -34,9 +35,11 @@ async def check_projects(
     """
     uid, project = 0, ""
     if right.job or right.uid:
-        job = await find_job(reader, field(request, right.job, ""), field(request, right.uid, 0))
-        principal.check_sees(job.spec.project, f"job {field(request, right.job, '') or job.uid}")
+        id, uid = field(request, right.job, ""), field(request, right.uid, 0)
+        job = (reader.state.job_of(uid) if uid else reader.state.jobs.get(id)) or await find_job(reader, id, uid)
         uid, project = job.uid, job.spec.project
+        if project not in principal.projects:
+            principal.check_sees(project, f"job {id or uid}")
     if right.schedule:
         state, name = await reader.read(), field(request, right.schedule, "")
         if name in state.schedules or not right.spec:
@@ -140,7 +143,10 @@ def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
 
 
 def field(request: Any, path: str, default: Any) -> Any:
-    return attrgetter(path)(request) if path else default
+    return _getter(path)(request) if path else default
+
+
+_getter = cache(attrgetter)
 
 
 def _check_new(state: State, principal: Principal, request: Any, project: str, share: float) -> None:

@@ -1,15 +1,19 @@
 """The gate of a master's HTTP ports: each request gets a `Caller` here, before its body is read."""
 
 from collections.abc import Callable
+from functools import partial
 
+from starlette.datastructures import Headers
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
+from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.master.access.gate import Gate
+from tiflow.master.access.limits import Limits
 from tiflow.sched.state import State
 from tiflow.security import rights
-from tiflow.security.principal import METRICS, STRANGER, Caller
+from tiflow.security.principal import MASTER, METRICS, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATES
@@ -17,8 +21,9 @@ from tiflow.web.session import take_token
 
 
 class WebGate:
-    def __init__(self, gate: Gate, state: Callable[[], State]) -> None:
+    def __init__(self, gate: Gate, limits: Limits, state: Callable[[], State]) -> None:
         self._connections, self._authenticator, self._audit = gate.connections, gate.authenticator, gate.audit
+        self._limits = limits
         self._state = state
 
     async def serve(self, pattern: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
@@ -28,7 +33,7 @@ class WebGate:
             await app(scope, receive, send)
             return
         principal, peer, status, is_audited = STRANGER, _peer(scope), 0, False
-        about = "", ""  # job and project
+        about, leave = ("", ""), None  # job and project
 
         async def send_and_note(message: Message) -> None:
             nonlocal status
@@ -41,6 +46,11 @@ class WebGate:
             principal = connected or STRANGER  # for the audit log, if the certificate is revoked
             principal = await self._authenticator.authenticate(token, connected, peer)
             right, scope[CALLER] = rights.check(principal, row), Caller(principal, peer)
+            if right.job and principal.kind not in (MASTER, UNVERIFIED):  # other routes are limited by their calls
+                allowance, size_bytes = self._limits.of(principal), _body_bytes(scope)
+                if turn := allowance.enter(size_bytes, submits=False):
+                    await turn
+                leave = partial(allowance.leave, size_bytes)
             # the route reads the same state, because nothing waits in between
             if right.job and (job := self._state().jobs.get(scope["path_params"][right.job])):
                 about = job.id, job.spec.project
@@ -53,6 +63,8 @@ class WebGate:
                 self._audit.record(principal, peer, row, error.code, *about)
             await (_break_off if status else error_response(error))(scope, receive, send)
         finally:
+            if leave:
+                leave()
             if is_audited:
                 outcome = "CANCELLED" if not status else "OK" if status < 400 else f"HTTP_{status}"
                 self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
@@ -65,6 +77,15 @@ class WebGate:
         """Prometheus needed no certificate before, so an upgraded cluster stays open to it until `require-auth`."""
         right = rights.RIGHTS.get(row, rights.Right())
         return right.is_open or (right.also == (METRICS,) and not self._authenticator.is_required)
+
+
+def _body_bytes(scope: Scope) -> int:
+    headers = Headers(scope=scope)
+    return (
+        BODY_BYTES_MAX
+        if "transfer-encoding" in headers
+        else min(int(headers.get("content-length", 0)), BODY_BYTES_MAX)
+    )
 
 
 def _peer(scope: Scope) -> str:
