@@ -1,6 +1,7 @@
 """Schedules on a cluster of real processes."""
 
 import json
+import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -91,6 +92,9 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     group = GroupSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
     client.schedules.create("lost", JobSpec("", (group,)), "0 0 1 1 *")
     with pytest.raises(FailedPrecondition, match=r"its items cannot be read: items-file = .*none: cannot be read"):
+        client.schedules.trigger("lost")
+    os.mkfifo(tmp_path / "none")
+    with pytest.raises(FailedPrecondition, match="must be a regular file"):
         client.schedules.trigger("lost")
     client.schedules.delete("lost")
 

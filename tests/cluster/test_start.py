@@ -181,12 +181,12 @@ def test_jobs_are_in_mysql_with_their_counts(new_cluster: Callable[..., Cluster]
 
 
 def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., Cluster]):
-    cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:secret@127.0.0.1:1/tiflow")
+    cluster = new_cluster(masters=1, executors=1, metadata_url="mysql+pymysql://tiflow:hunter2@127.0.0.1:1/tiflow")
 
     assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
-    assert "secret" not in cluster.log("m1")
+    assert "hunter2" not in cluster.log("m1")
 
 
 def documented_commands() -> list[str]:

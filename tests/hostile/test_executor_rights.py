@@ -2,6 +2,7 @@
 
 import re
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -17,6 +18,7 @@ from tests.hostile.test_rights import ALLOWED, PATHS, Callers, is_refused
 from tests.principals import named
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.callers import UPLOADS_MAX
 from tiflow.rpc.executor_reads import TICKET
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.rpc.tls import Tls, open_channel
@@ -92,7 +94,7 @@ def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers
 def test_an_executor_cannot_be_another_one(callers: Callers):
     admin = callers.admin
     job, victim = admin.run_command(["sleep", "600"]), admin.executors()[0]
-    eventually(lambda: job.info().running)
+    eventually(lambda: admin.tasks(job.id)[0].state == "running")
     own = {"boot_id": "b", "address": victim.address, "slots": 1, "cluster_id": admin.cluster_status().cluster_id}
     hellos = [
         pb.Hello(uid=uid, name=name, incarnation=incarnation, gone=gone, **own)
@@ -171,3 +173,39 @@ def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
 
     assert next(submitter.run_command([sys.executable, "-c", code], result="stdout").results()).value == "red"
     assert tuple(submitter.run(nested, None)) == ("red", 1_000)
+
+
+def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_once(callers: Callers):
+    job, executor, done = callers.admin.run_command(["true"]), callers.admin.executors()[0], threading.Event()
+    ticket = (TICKET, callers.admin._masters.call(api.GetTicket(job.uid, executor.uid)))
+    token = "authorization", f"Bearer {callers.token('viewer')}"
+    ports = (callers.leader, PATHS["GetCaller"], token), (executor.address, "/tiflow.v1.Executor/Identify", ticket)
+
+    def never() -> Iterator[bytes]:
+        done.wait()
+        yield from ()
+
+    with ExitStack() as stack:
+        stack.callback(done.set)
+        for address, path, proof in ports:
+            channel = stack.enter_context(open_channel(address, callers.guest, [], to_master=proof is token))
+            call = partial(channel.stream_unary(path).future, timeout=60)
+            assert call(never()).code() is grpc.StatusCode.UNAUTHENTICATED
+            slow = [call(never(), metadata=(proof,)) for _ in range(UPLOADS_MAX + 1)]
+            assert "still arriving" in eventually(lambda: [one for one in slow if one.done()])[0].details()  # noqa: B023
+        assert callers.admin.whoami()
+
+
+def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: Callers):
+    job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
+    eventually(lambda: job.info().running == 2)
+    hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
+    events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in range(500)]
+    messages = {"hello": hello}, {"events": pb.Events(seq=1, events=events)}, {"goodbye": {}}
+
+    with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:
+        answers = list(SessionsStub(channel).Session((pb.ExecutorMessage(**one) for one in messages), timeout=60))
+
+    assert any(answer.HasField("events_ack") for answer in answers)
+    assert "forged" not in repr(job.info())
+    job.cancel()

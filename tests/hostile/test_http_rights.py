@@ -241,7 +241,7 @@ def test_the_audit_log_has_refusals_logins_and_writes_but_no_secret(web: Web):
     assert [(line["method"], line["outcome"], line["project"]) for line in lines] == [
         ("POST /login", "OK", ""),
         ("GET /api/v1/tokens", "PERMISSION_DENIED", ""),
-        ("PUT /api/v1/jobs/member/master/x", "HTTP_503", "red"),
+        ("PUT /api/v1/jobs/member/master/x", "UNKNOWN", "red"),
     ]
     assert "PutSecret" in leaders
     assert not re.search(f"hunter2|{token[-64:]}", own + leaders)

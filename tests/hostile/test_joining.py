@@ -2,6 +2,9 @@
 
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -40,13 +43,15 @@ def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluste
     assert "already used" in try_to_join(cluster, file)
 
     eventually(lambda: (own / "executor.pem").read_bytes() != first)
-    file.unlink()
+    file.rename(used := file.with_suffix(".used"))
     cluster.restart("e7")
     assert admin.run(bytes, 1_000) == bytes(1_000)
 
     job = admin.run_command(["sleep", "600"])
     eventually(lambda: job.info().running)
+    used.rename(file)
     admin.revoke_certificates("e7")
+    eventually(lambda: "cannot join with this token" in cluster.log("e7"))
     eventually(lambda: {one.state for one in admin.executors()} == {"gone"})
     file.write_text(admin.tokens.create_for_executor("e7"))
     eventually(lambda: admin.tasks(job.id)[0].state == "running", within_s=40)
@@ -75,6 +80,34 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
     tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
     with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.PermissionDenied, match="for fleet-2"):
         masters.call(api.IssueCertificate("fleet-3", "node", key))
+
+
+def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
+    admin, addresses, key = cluster.client(), list(cluster.addresses.values()), public_key_of(tmp_path / "key.pem")
+    tls, request = (
+        Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem"),
+        api.IssueCertificate("", "h", key),
+    )
+
+    def renew_until_revoked(masters: MasterChannel) -> None:
+        with suppress(tiflow.Unauthenticated):
+            while True:
+                issued.append(masters.call(request)[1])
+
+    for _ in range(4):
+        with MasterChannel(
+            addresses, tls=Tls(tls.ca_path), token=admin.tokens.create_for_executor("racer")
+        ) as masters:
+            Path(tls.cert_path).write_bytes(masters.call(request)[1])
+        issued: list[bytes] = []
+        with MasterChannel(addresses, tls=tls) as masters, ThreadPoolExecutor() as threads:
+            threads.map(renew_until_revoked, [masters] * 6)
+            eventually(partial(len, issued))
+            admin.revoke_certificates("racer")
+        for certificate in issued[-6:]:
+            Path(tls.cert_path).write_bytes(certificate)
+            with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.Unauthenticated):
+                masters.call(request)
 
 
 def try_to_join(cluster: Cluster, token_file: Path, *options: str) -> str:

@@ -2,7 +2,8 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -206,11 +207,39 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
         greedy._masters.call(schedule(f"greedy-{number}", "greedy"))
     with pytest.raises(tiflow.ResourceExhausted, match="5 schedules"):
         greedy._masters.call(schedule("more", "greedy"))
+    before = callers.admin.cluster_status().archived
+    greedy.run_command(["true"], id="archived", selectors=["never"]).cancel()
+    eventually(lambda: callers.admin.cluster_status().archived > before)
     greedy.run_command(["true"], items=["x" * 1_000] * 3_000, selectors=["never"])
 
     with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
         greedy.run_command(["true"])
+    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
+        eventually(lambda: greedy.retry("archived") and not greedy.cancel("archived"))
     assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
+
+
+def test_a_job_cannot_inherit_the_checkpoints_of_the_last_owner_of_its_id(callers: Callers):
+    admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
+    first = admin.run_job("fake", project="blue", selectors=["never"])
+    admin.checkpoints(first.id, attempt=1).put("key", b"private")
+    first.cancel()
+    spec, own = admin.spec(first.id), thief.run_command(["true"])
+
+    def steal(id: str) -> None:
+        with suppress(tiflow.FailedPrecondition):  # the id is free, and `own` has no checkpoints
+            while True:
+                with suppress(tiflow.AlreadyExists):
+                    thief.submit(replace(spec, id=id, project="red"), from_job=own.id)
+                    return
+
+    for id in ("second", "third", "fourth"):
+        theirs = admin.submit(replace(spec, id=id), from_job=first.id)
+        with ThreadPoolExecutor() as threads:
+            threads.map(steal, [id] * 6)
+            theirs.cancel()
+            admin.delete(id)
+        assert id not in [job.id for job in thief.list()]
 
 
 def test_a_revocation_ends_open_streams(callers: Callers):

@@ -55,6 +55,10 @@ def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp
     assert client.run(backwards, None, **ONCE) == PASSWORD[::-1]
     with client.executor(**ONCE) as pool:
         assert pool.submit(backwards, None).result() == PASSWORD[::-1]
+        assert (
+            repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
+        )
+        assert "[secret payroll/db]" in str(pool.submit(lambda: os.stat(os.environ["DB"])).exception())
     long = client.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000}, **ONCE)
     eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
     long.cancel()

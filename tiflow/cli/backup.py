@@ -156,6 +156,8 @@ def restore(
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost, as_json)
+    keys = "secret-keys/, to read the secrets of jobs, and " * bool(made.state.access.secrets)
+    echo(f"a backup has no keys: copy {keys}tls/, if the old master had its own CA, into {data_dir}", err=True)
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:

@@ -110,7 +110,15 @@ def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
     Example: tiflow cert revoke e7
     """
     with connect(master_addrs) as client:
+        tokens = [
+            one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
+        ]
+        is_executor = name in {one.name for one in client.executors()}
         client.revoke_certificates(name)
+    for id in tokens:
+        echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
+    if not (is_executor or tokens):
+        echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
     if as_json:
         print_json({"name": name})
     else:

@@ -106,6 +106,13 @@ def main(args: Sequence[str] | None = None) -> int:
         return 2
     except click.UsageError as error:
         command = error.ctx.command_path if error.ctx is not None else "tiflow"
+        if isinstance(error, click.NoSuchOption) and (name := error.option_name) in (
+            "--token-file",
+            "--ca-path",
+            "--cert-path",
+            "--key-path",
+        ):
+            return _fail(f"{name} goes before the command: `tiflow {name} FILE {command.partition(' ')[2]}`", 2)
         return _fail(f"{error.format_message().rstrip('.')}; see `{command} --help`", 2)
     except click.ClickException as error:
         return _fail(error.format_message(), error.exit_code)

@@ -1,6 +1,10 @@
 """`tiflow token` and `tiflow whoami`."""
 
+import os
+import stat
+import sys
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -63,8 +67,12 @@ def ttl_seconds(text: str) -> float:
 
 
 def print_token(text: str, as_json: bool) -> None:
+    """Print a new token. If that goes to a file, other users lose their access to it."""
     from tiflow.security.tokens import parse
 
+    with suppress(OSError, ValueError):
+        if stat.S_ISREG((found := os.fstat(sys.stdout.fileno())).st_mode) and not found.st_size:
+            os.fchmod(sys.stdout.fileno(), found.st_mode & 0o700)
     if as_json:
         print_json({"id": parse(text)[0], "token": text})
     else:
@@ -144,7 +152,7 @@ def whoami(master_addrs: str | None, as_json: bool) -> None:
             ("role", "admin" if me.has_role("admin") else me.role),
             ("projects", ", ".join(me.projects) or ("all" if me.has_role("viewer") else "")),
             ("proof", f"{me.proof} {me.proof_id}".strip() or "none: this cluster asks for none"),
-            ("expires", _expiry(me.expires_at_ms)),
+            ("expires", "with this attempt" if me.kind == "task" else _expiry(me.expires_at_ms)),
         )
     )
 

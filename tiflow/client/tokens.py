@@ -1,13 +1,14 @@
 """Management of tokens: `client.tokens`."""
 
+import re
 from collections.abc import Sequence
 
 from tiflow.client.options import check_type
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.security.principal import JOIN
-from tiflow.security.tokens import TokenInfo, new_token, parse
+from tiflow.security.tokens import ID, TokenInfo, new_token, parse
 
 
 class Tokens:
@@ -61,4 +62,9 @@ class Tokens:
     def revoke(self, id: str) -> TokenInfo:
         """Refuse a token from now on, and end its open streams. `id` may also be the token. Raises NotFound."""
         check_type("id", id, str)
-        return self._masters.call(api.RevokeToken(parse(id)[0] or id))
+        id = parse(id)[0] or id
+        if not re.fullmatch(ID, id):
+            own = ", ".join(one.id for one in self.list() if one.name == id and one.state == "valid")
+            remedy = f"that is the name of the tokens {own}" if own else "`tiflow token list` shows them"
+            raise NotFound(f"token not found: name it by its id, which has 12 characters; {remedy}")
+        return self._masters.call(api.RevokeToken(id))

@@ -32,7 +32,9 @@ class Calls:
         """Prepare for the next task."""
         script.begin()
 
-    def find(self, work: Call, item: Raw) -> tuple[Function, tuple[Any, ...]]:
+    def find(
+        self, work: Call, item: Raw, mask: Callable[[str], str] | None = None
+    ) -> tuple[Function, tuple[Any, ...]]:
         """Return the function and arguments that perform the call in `item`. Raises CannotRun."""
         self._prepare(work)
         if work.initializer and not self._initialized:
@@ -40,7 +42,7 @@ class Calls:
         position, arguments = _decode_call(item)
         function = self._function(work.functions[position])
         args, kwargs = _load("the arguments", arguments)
-        return calls.call, (function, args, kwargs, TaskStopped)
+        return calls.call, (function, args, kwargs, TaskStopped, mask)
 
     def function(self, work: Python) -> Function:
         """Return the pickled function of a job. Raises CannotRun."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct, msgpack
 
+from tiflow.exec.mask import Mask
 from tiflow.spec.failures import CannotRun, describe_import, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
 from tiflow.spec.python.encoding import encode_plain
@@ -34,6 +35,10 @@ class Batch(Struct, array_like=True, frozen=True):
     variables: dict[str, str] = {}  #: environment variables
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
 
+    def mask(self, text: str) -> str:
+        """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
+        return Mask(self.spec.secrets, {name: self.variables[name] for name in self.spec.secrets}).text(text)
+
 
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single job."""
@@ -52,7 +57,9 @@ class Functions:
         if self._calls is not None:
             self._calls.begin()
         if type(work) is Call:
-            return self._pickle_loader().find(work, batch.items[index - batch.start])
+            return self._pickle_loader().find(
+                work, batch.items[index - batch.start], batch.mask if batch.spec.secrets else None
+            )
         assert type(work) is Python
         if work.pickled:
             function = self._pickle_loader().function(work)

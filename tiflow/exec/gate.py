@@ -8,7 +8,7 @@ from typing import Any
 
 from tiflow.errors import PermissionDenied, Unauthenticated, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.callers import Connections
+from tiflow.rpc.callers import Connections, Uploads
 from tiflow.rpc.executor_reads import EXPECTED_UID, TICKET
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, USER, VIEWER, Principal
@@ -29,6 +29,7 @@ class Gate:
         self._access = pb.Access(is_required=True)
         self._is_closed = False  #: whether a leader has required authentication, which is permanent
         self._leader_ms = 0
+        self._uploads = Uploads(), Uploads()  #: of readers, who can also read through a master, and of members
         self._following: dict[asyncio.Timeout, Ticket] = {}
 
     def take_access(self, access: pb.Access) -> None:
@@ -42,22 +43,23 @@ class Gate:
         self._end_invalid()
 
     @asynccontextmanager
-    async def admit(self, method: str, request: Any, context: Any) -> AsyncIterator[None]:
+    async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
         """Guard a call; see `GuardedServer`. A stream that follows output ends with its ticket."""
         metadata = dict(context.invocation_metadata() or ())
         if metadata.get(EXPECTED_UID, self._uid) != self._uid:
             raise Unavailable("the address leads to another executor; check advertise-addr")
-        ticket = (
-            None if self._is_trusted(context, metadata) else self._check(method, request, metadata.get(TICKET, b""))
-        )
-        if ticket is None or not getattr(request, "follow", False):
-            yield
+        if self._is_trusted(context, metadata):
+            yield None
+            return
+        ticket, request = await self._check(method, context, metadata.get(TICKET, b""))
+        if not getattr(request, "follow", False):
+            yield request
             return
         scope = asyncio.timeout(None)
         try:
             async with scope:
                 self._following[scope] = ticket
-                yield
+                yield request
         except TimeoutError:
             raise Unauthenticated(_ENDED) from None
         finally:
@@ -74,17 +76,19 @@ class Gate:
         # during an upgrade, as before it
         return not self._connections.uses_tls or (connected is not None and connected.kind in (UNVERIFIED, EXECUTOR))
 
-    def _check(self, method: str, request: Any, signed: bytes) -> Ticket:
+    async def _check(self, method: str, context: Any, signed: bytes) -> tuple[Ticket, Any]:
+        """Return the ticket and the request."""
         if (ticket := read_ticket(self.key, signed)) is None:
             raise Unauthenticated("an executor serves only masters, and callers with a ticket; upgrade the client")
         if not self._is_valid(ticket):
             raise Unauthenticated(_ENDED)
         right = rights.check(_MEMBER if ticket.member else _READER, method)
+        request = await self._uploads[bool(ticket.member)].read(context)
         if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
             raise PermissionDenied(f"{method}: the ticket is for another job")
         if type(request) is pb.DeliverRequest and (request.sender, request.attempt) != ticket.member:
             raise PermissionDenied(f"{method}: the ticket is for another sender")
-        return ticket
+        return ticket, request
 
     def _is_valid(self, ticket: Ticket) -> bool:
         return ticket.expires_at_ms > self._leader_ms and ticket.revoked_revision >= self._access.revoked_revision

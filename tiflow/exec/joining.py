@@ -72,9 +72,9 @@ class Enrollment:
         return False
 
     def _is_due(self) -> bool:
-        with suppress(InvalidArgument):
-            own = self._tls.own()[1]
-            return time.time() * 1_000 >= own.issued_at_ms + (own.expires_at_ms - own.issued_at_ms) / RENEWALS
+        with suppress(InvalidArgument, OSError):
+            since_s, until_s = Path(self._tls.cert_path).stat().st_mtime, self._tls.own()[1].expires_at_ms / 1_000
+            return not since_s <= time.time() < since_s + (until_s - since_s) / RENEWALS
         return True
 
     def _obtain(self, masters: list[str]) -> None:

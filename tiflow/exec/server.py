@@ -53,7 +53,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._runs = runs
         self._attempts = attempts
         self._members = members
-        self._reader = ThreadPoolExecutor(1, thread_name_prefix="tiflow-items")
+        self._reader = ThreadPoolExecutor(4, thread_name_prefix="tiflow-items")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
 
     async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
@@ -79,9 +79,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         """Read items in a separate thread, because the file system may hang."""
         loop = asyncio.get_running_loop()
         try:
-            items = await loop.run_in_executor(
-                self._reader, task_user.file_access()(read_items), request.glob, request.file
-            )
+            items = await loop.run_in_executor(self._reader, _read_items, request.glob, request.file)
             return pb.ReadItemsReply(items=items_encode(items))
         except TiflowError as error:
             await status.abort(context, error)
@@ -199,3 +197,10 @@ def _streams(stream: str) -> list[str]:
     if stream and stream not in logs.STREAMS:
         raise InvalidArgument(f"stream = {stream!r}: must be stdout, stderr, or empty for both")
     return [stream] if stream else list(logs.STREAMS)
+
+
+@task_user.file_access()
+def _read_items(pattern: str, file: str) -> list[str]:
+    if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block the thread
+        raise InvalidArgument(f"items-file = {file}: must be a regular file")
+    return read_items(pattern, file)

@@ -30,6 +30,7 @@ from tiflow.exec.pace import Pace
 from tiflow.exec.runner import Runner, now
 from tiflow.ids import new_uid
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.rpc.tls import Credentials, open_aio_channel
 from tiflow.spec.rules import check_id
@@ -240,12 +241,19 @@ class Session:
                 stream = SessionsStub(channel).Session()
                 try:
                     await self._run_stream(address, stream)
+                except grpc.aio.AioRpcError as error:
+                    if error.code() is grpc.StatusCode.INTERNAL:  # a write has failed; a read has the reason
+                        async with asyncio.timeout(self._pace.connect_s_max):
+                            await stream.read()
+                    raise
                 finally:
                     stream.cancel()
             except TimeoutError:
                 self._pace.take_timeout()
                 raise _Unreachable("no connection") from None
             except grpc.aio.AioRpcError as error:
+                if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
+                    raise _Disconnect(error.details()) from None
                 raise _Unreachable(await self._explain(address, error.code().name, error.details() or "")) from None
             except asyncio.InvalidStateError:  # what grpc.aio raises for a write to a call that has ended
                 raise _Unreachable("the stream has ended") from None

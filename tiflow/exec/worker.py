@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from tiflow.errors import TaskStopped
 from tiflow.exec import functions, layout, outputs, procs
 from tiflow.exec.functions import Batch, Functions
-from tiflow.exec.mask import Mask
 from tiflow.exec.procs import boot_ns
 from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.streams import Streams
@@ -103,11 +102,6 @@ def _set_variable(name: bytes, value: bytes) -> None:
     """Set an environment variable. `os.environ` needs as long for that as the rest of a short task."""
     os.putenv(name, value)
     _variables[name] = value
-
-
-def _masked(text: str, batch: Batch) -> str:
-    """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
-    return Mask(batch.spec.secrets, {name: batch.variables[name] for name in batch.spec.secrets}).text(text)
 
 
 def settings_of(settings: dict[str, Any]) -> Settings:
@@ -334,8 +328,8 @@ class Worker:
                 result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
             return End(result, (time.monotonic_ns() - started_ns) // 1_000)
         except (CannotRun, ResultTooLarge) as error:
-            return End(None, 0, cut(_masked(str(error), batch)), final=True)
+            return End(None, 0, cut(batch.mask(str(error))), final=True)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
             self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
-            return End(None, run_us, cut(_masked(describe(error), batch)))
+            return End(None, run_us, cut(batch.mask(describe(error))))

@@ -168,6 +168,8 @@ class ClusterService:
             items = await leader.items.read(find_schedule(self._jobs.state, name).spec)
         except Unavailable as error:
             raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
+        # in the meantime, the name may have passed to another project
+        caller.principal.check_sees(find_schedule(self._jobs.state, name).spec.project, f"schedule {name}")
         job_id = run_id(name, request.token_at_ms)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
         command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
@@ -210,7 +212,9 @@ class ClusterService:
         return await self._order(DrainExecutor(request.name, request.deadline_ms))
 
     async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
-        return await self._order(UndrainExecutor(request.name))
+        leader, info = self._jobs.leader, await self._order(UndrainExecutor(request.name))
+        leader.rebalancing.note_undrain(request.name)
+        return info
 
     async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
         """Apply a command to an executor. Return the executor that has the name now, or had it last."""

@@ -18,6 +18,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.sched.commands import AskOnce, RetryTasks, StartWorkers, StopWorkers, SubmitJob, UpdateJob
+from tiflow.sched.jobs import id_is_taken
 from tiflow.sched.model import Job
 from tiflow.sched.views import job_state
 from tiflow.security.principal import Caller
@@ -74,10 +75,15 @@ class FrameworkService:
         command = SubmitJob(spec, request.token, self._proposer.log_time_ms(request.token_at_ms), caller.name)
         command = await self._proposer.admit(command)  # first, because the state may change in the meantime
         current = await self._jobs.read()
-        if spec.id in current.jobs:  # a repeated request, or the id is taken
-            return await self._submit(replace(command, from_uid=current.jobs[spec.id].from_uid), caller)
-        if spec.id in current.archived_jobs.uids:  # the same, after the job has ended
-            return await self._submit(replace(command, from_uid=current.archived_jobs.uids[spec.id]), caller)
+        if (known := current.jobs.get(spec.id)) is not None:
+            if known.token != request.token:  # the id could be free in a moment, and `from_uid` is not the caller's
+                raise id_is_taken(spec.id)
+            return await self._submit(replace(command, from_uid=known.from_uid), caller)  # a repeated request
+        if spec.id in current.archived_jobs.uids and self._jobs.archive is not None:
+            for job, token in (await self._jobs.archive.with_id(spec.id)).items():
+                if token == request.token:
+                    return await self._jobs.submitted_info(job)
+            raise id_is_taken(spec.id)
         if (earlier := await self._jobs.check_id(command)) is not None:
             return earlier
         state, old = await self._jobs.find(current, request.from_id)

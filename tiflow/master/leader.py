@@ -137,6 +137,7 @@ class Leader:
         self.placing = Placing(
             machine, proposer, self.sessions, self.orders, self._faults, self._is_placement_paused, self._spawn
         )
+        self.rebalancing = Rebalancing(machine, proposer, self.placing, self.orders)
         self.members = MemberTracker(term, machine, self.sessions, self._faults.fail_job)
         self.items = ItemReader(machine, self.sessions, channels)
         self._firing = Firing(machine, proposer, self.items, trusts_clock, self._spawn, self.wake)
@@ -157,7 +158,7 @@ class Leader:
                 group.create_task(self.members.run())
                 if self.traces:
                     group.create_task(self.traces.run())
-                group.create_task(Rebalancing(self._machine, self._proposer, self.placing, self.orders).run())
+                group.create_task(self.rebalancing.run())
         except* TiflowError as errors:
             log.info("leadership_ended", term=self.term, reason=str(errors.exceptions[0]))
         finally:
@@ -526,13 +527,14 @@ class Leader:
         """Propose a batch of events and acknowledge it once it is committed. Batches are proposed and acknowledged in
         order."""
         state = self._machine.state
-        command = TaskEvents(
-            session.executor_uid, session.incarnation, tuple(task_event(event) for event in events.events)
-        )
+        # `apply` ignores events about the tasks of other executors, but the steps before it would not
+        uid, placed = session.executor_uid, state.placements.get
+        own = [one for one in events.events if (row := placed(one.placement)) is None or row.executor == uid]
+        command = TaskEvents(uid, session.incarnation, tuple(map(task_event, own)))
         self.members.record_ends(command.events)
-        traced = self.traces.reported(session.executor_uid, events.events) if self.traces else ()
+        traced = self.traces.reported(uid, own) if self.traces else ()
         self.watchers.offer(state, command)
-        self.placing.times.record(state, events.events)
+        self.placing.times.record(state, own)
         await session.can_propose.wait()
         try:
             self.placing.place_next(command)

@@ -351,7 +351,7 @@ class _Master:
             self.config.name,
             self.service,
             self.channels,
-            gate.audit,
+            gate,
             Limits(self.config.security.project_share),
             self.access,
             tickets,

@@ -14,7 +14,7 @@ from tiflow.rpc import api, channel
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.executor_reads import read_error
 from tiflow.rpc.tls import Credentials
-from tiflow.security.principal import Caller
+from tiflow.security.principal import ADMIN, Caller
 
 STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
@@ -26,7 +26,7 @@ class ReadRelay:
     def __init__(self, reader: StateReader, credentials: Credentials) -> None:
         self._reader = reader
         self.channels = Channels(credentials, _OPTIONS)
-        self._streams: Counter[str] = Counter()
+        self._streams: Counter[str | tuple[str, str]] = Counter()  #: by method, and by method and caller
 
     async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncIterator[bytes]:
         method = request.method
@@ -35,10 +35,12 @@ class ReadRelay:
             executor = (await self._reader.read()).executors.get(request.uid)
         if executor is None or not executor.alive:  # not NotFound, which would mean that the data is lost
             raise Unavailable(f"the executor with uid {request.uid[:80]} is gone; see `tiflow executor list`")
-        if self._streams[method] >= (OUTPUT_STREAMS_MAX if method == "Output" else STREAMS_MAX):
+        own = method, caller.name
+        free = (OUTPUT_STREAMS_MAX if method == "Output" else STREAMS_MAX) - self._streams[method]
+        if free <= (0 if caller.principal.has_role(ADMIN) else self._streams[own]):  # half is left for others
             raise Unavailable(f"this master already relays {self._streams[method]} calls of {method}; try again")
         call = self.channels.read_executor(executor.address, executor.uid, method, request.request)
-        self._streams[method] += 1
+        self._streams += Counter((method, own))
         try:
             while (reply := await call.read()) is not grpc.aio.EOF:
                 yield reply
@@ -47,5 +49,5 @@ class ReadRelay:
                 error = Unavailable(f"the master cannot read from {executor.name} at {executor.address}: {error}")
             raise error from None
         finally:
-            self._streams[method] -= 1
+            self._streams -= Counter((method, own))
             call.cancel()

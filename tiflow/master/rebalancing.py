@@ -31,6 +31,10 @@ class Rebalancing:
         self._orders = orders
         self._drained_at_ms: dict[str, Millis] = {}  #: by name: when the executor was last seen drained
 
+    def note_undrain(self, name: str) -> None:
+        """The last round may have been before the workers were placed elsewhere, or before the drain."""
+        self._drained_at_ms[name] = self._proposer.wall_ms()
+
     async def run(self) -> None:
         """Move workers until canceled."""
         while True:

@@ -19,10 +19,11 @@ from tiflow.errors import (
     PermissionDenied,
     Throttled,
     TiflowError,
+    Unauthenticated,
     Unavailable,
 )
-from tiflow.master.access.audit import Audit
 from tiflow.master.access.authorization import check_placed, check_projects, check_relayed, subject_of
+from tiflow.master.access.gate import Gate
 from tiflow.master.access.limits import Allowance, Limits
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
 from tiflow.master.slices import next_turn
@@ -44,6 +45,7 @@ from tiflow.rpc.callers import FORWARDED, ON_BEHALF, USER
 from tiflow.rpc.channels import Channels, Metadata
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.security import rights
+from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
 from tiflow.spec.counting import has_more_values
 from tiflow.web.route import Subscribe
@@ -63,12 +65,12 @@ class Api:
     subscribe: Subscribe
 
     def __init__(
-        self, name: str, reader: StateReader, channels: Channels, audit: Audit, limits: Limits, *services: object
+        self, name: str, reader: StateReader, channels: Channels, gate: Gate, limits: Limits, *services: object
     ) -> None:
         self.own = Caller(Principal(MASTER, name))  #: this master as a caller
         self.limits = limits
         self._reader = reader
-        self._audit = audit
+        self._gate, self._audit = gate, gate.audit
         self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._channels = channels
         self._handlers: dict[type[Request[Any]], Callable[..., Any]] = {
@@ -110,8 +112,13 @@ class Api:
             allowance = self.limits.of(principal)
             if turn := allowance.enter(len(data), submits=right.submits):
                 await turn
+                try:
+                    self._gate.authenticator.check(principal)  # it may have been revoked while it waited
+                except Unauthenticated:
+                    allowance.leave(len(data))
+                    raise
             return allowance
-        except (PermissionDenied, Throttled) as error:
+        except (PermissionDenied, Throttled, Unauthenticated) as error:
             self._audit.record(principal, caller.peer, kind.__name__, error.code)
             raise
 
@@ -126,7 +133,7 @@ class Api:
 
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
-        kind, principal, outcome = type(request), caller.principal, "CANCELLED"
+        kind, principal, outcome = type(request), caller.principal, UNKNOWN
         right, reply = rights.RIGHTS[kind.__name__], None
         about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
         try:
@@ -137,19 +144,21 @@ class Api:
                     self._reader, principal, right, request, self.limits.project_share
                 )
                 caller = replace(caller, job_uid=uid)
+                if right.spec and about:  # it may have got the default project of the caller
+                    about = subject_of(self._reader.state, right, request)
             elif principal.kind == EXECUTOR and right.uid:
                 check_placed(self._reader.state, principal, request)
             reply = self._handlers[kind](request, caller)
             reply, outcome = reply if kind.streams else await reply, "OK"
             return reply
-        except Exception as error:
-            outcome = error.code if isinstance(error, TiflowError) else Internal.code
+        except TiflowError as error:
+            outcome = UNKNOWN if isinstance(error, OutcomeUnknown) else error.code
             raise
         finally:
             is_routine = principal.kind == MASTER and not right.role
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._reader.state, right, request)
-                project = getattr(reply, "project", project)  # the default is known only now
+                project = getattr(reply, "project", project)  # also of an archived job
                 repeats = kind.reads or right.repeats
                 self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
 

@@ -22,6 +22,8 @@ from tiflow.rpc import channel, status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import METHODS, SERVICE, path
+from tiflow.rpc.callers import read_request
+from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
 UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
@@ -59,7 +61,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     def _handler(self, name: str) -> Any:
         kind = METHODS.get(name)
 
-        async def answer(data: bytes, context: Any) -> bytes:
+        async def answer(_: Any, context: Any) -> bytes:
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name if kind else "other", context)
@@ -68,7 +70,7 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                         f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
                         "same release"
                     )
-                reply, code = await self._api.answer(kind, data, caller), "OK"
+                reply, code = await self._api.answer(kind, await self._read(context, caller), caller), "OK"
                 return reply
             except TiflowError as error:
                 code = error.code
@@ -76,12 +78,12 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             finally:
                 self._counts.requests["other" if kind is None else name, code] += 1
 
-        async def answers(data: bytes, context: Any) -> None:
+        async def answers(_: Any, context: Any) -> None:
             assert kind is not None
             code = "CANCELLED"
             try:
                 caller = await self._gate.caller(name, context)
-                parts = self._api.answers(kind, data, caller)
+                parts = self._api.answers(kind, await self._read(context, caller), caller)
                 async with self._gate.authenticator.while_valid(caller.principal), aclosing(parts):
                     async for part in parts:
                         await context.write(part)
@@ -92,9 +94,18 @@ class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             finally:
                 self._counts.requests[name, code] += 1
 
+        # as streams, because gRPC would buffer the request of a unary method before its caller is known
         if kind is not None and kind.streams:
-            return grpc.unary_stream_rpc_method_handler(answers)
-        return grpc.unary_unary_rpc_method_handler(answer)
+            return grpc.stream_stream_rpc_method_handler(answers)
+        return grpc.stream_unary_rpc_method_handler(answer)
+
+    async def _read(self, context: Any, caller: Caller) -> bytes:
+        data: bytes
+        if caller.forwarded or caller.principal.kind in (MASTER, UNVERIFIED):
+            data = await read_request(context)
+        else:
+            data = await self._api.limits.of(caller.principal).uploads.read(context)
+        return data
 
 
 class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]

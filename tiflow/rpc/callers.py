@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import grpc
 from msgspec.structs import replace
 
-from tiflow.errors import TiflowError
+from tiflow.errors import InvalidArgument, Throttled, TiflowError
 from tiflow.rpc import guest, status
 from tiflow.rpc.local import MARK, LocalKey
 from tiflow.rpc.tls import Credentials, Tls
@@ -25,6 +25,7 @@ AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
 FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 USER = "tiflow-user-bin"  #: name of a caller that has no identity, in UTF-8
+UPLOADS_MAX = 32
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
 
@@ -64,11 +65,36 @@ class Connections:
         return principal and replace(principal, name=printable(principal.name))
 
 
+async def read_request(context: Any) -> Any:
+    """Return the only request of a call that is served as a stream. Raises InvalidArgument."""
+    if (request := await context.read()) is grpc.aio.EOF:
+        raise InvalidArgument("the call has no request")
+    return request
+
+
+class Uploads:
+    """Limits the requests that arrive at the same time: gRPC buffers each of them, however slowly it comes."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def read(self, context: Any) -> Any:
+        """See `read_request`. Also raises Throttled."""
+        if self.count >= UPLOADS_MAX:
+            raise Throttled(f"{UPLOADS_MAX} requests of this caller are still arriving; send fewer at once")
+        self.count += 1
+        try:
+            return await read_request(context)
+        finally:
+            self.count -= 1
+
+
 class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Stands in for a server when services are added. Each of their calls runs within `admit("Service/Method",
-    request, context)`, which refuses it by raising TiflowError. An interceptor would also slow down other calls."""
+    context)`, which refuses it by raising TiflowError. It yields the request if it has read it; nothing is read
+    before. An interceptor would also slow down other calls."""
 
-    def __init__(self, server: Any, admit: Callable[[str, Any, Any], AbstractAsyncContextManager[Any]]) -> None:
+    def __init__(self, server: Any, admit: Callable[[str, Any], AbstractAsyncContextManager[Any]]) -> None:
         self._admit = admit
         self._services: list[Any] = []
         server.add_generic_rpc_handlers((self,))
@@ -88,9 +114,11 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
         )
         serve, name = getattr(handler, kind), call.method.rpartition(".")[2]
 
-        async def guarded(request: Any, context: Any) -> Any:
+        async def guarded(requests: Any, context: Any) -> Any:
             try:
-                async with self._admit(name, request, context):
+                async with self._admit(name, context) as request:
+                    if request is None:
+                        request = requests if handler.request_streaming else await read_request(context)
                     if not inspect.isasyncgenfunction(serve):
                         return await serve(request, context)
                     async with aclosing(serve(request, context)) as replies:
@@ -99,7 +127,8 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
             except TiflowError as error:
                 await status.abort(context, error)
 
-        return handler._replace(**{kind: guarded})
+        streamed = "stream_" + kind.partition("_")[2]
+        return handler._replace(**{kind: None, "request_streaming": True} | {streamed: guarded})
 
 
 @lru_cache(KNOWN_MAX)

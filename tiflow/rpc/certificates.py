@@ -112,7 +112,7 @@ class Authority:
         # without hosts it must not be a server's, because the common name would count as its host
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
         builder = (
-            _builder(subject, self.certificate.subject, public_key, validity)
+            _builder(subject, self.certificate.subject, public_key, validity, principal.issued_at_ms)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.KeyUsage(**usage), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -228,14 +228,17 @@ _KEY_USAGES: Final = (
 )
 
 
-def _builder(subject: x509.Name, issuer: x509.Name, public_key: Any, validity: timedelta) -> x509.CertificateBuilder:
+def _builder(
+    subject: x509.Name, issuer: x509.Name, public_key: Any, validity: timedelta, issued_at_ms: int = 0
+) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
+    issued_at_ms = issued_at_ms or int(now.timestamp() * 1_000)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public_key)
-        .serial_number((_SERIAL_MARK << 48 | int(now.timestamp() * 1_000)) << 80 | int.from_bytes(os.urandom(10)))
+        .serial_number((_SERIAL_MARK << 48 | issued_at_ms) << 80 | int.from_bytes(os.urandom(10)))
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(now + validity)
     )

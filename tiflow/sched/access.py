@@ -54,7 +54,7 @@ def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
     state, old = draft.state, draft.access.revoked_names
     if command.name not in old and len(old) >= state.limits.revoked_names_max:
         raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names can be revoked; replace the CA")
-    names = old | {command.name: max(state.wall_ms, old.get(command.name, 0))}
+    names = old | {command.name: max(state.wall_ms, old.get(command.name, 0) + 1)}
     names |= {f"{command.name}/{id}": state.wall_ms for id in command.join_tokens}
     draft.access = replace(draft.access, revoked_names=names, revoked_revision=state.revision)
 

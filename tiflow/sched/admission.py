@@ -160,9 +160,11 @@ def _restore_job(_state: State, command: RestoreJob) -> RestoreJob:
     return command if command.spec is None else replace(command, spec_bytes=check_job(command.spec))
 
 
-def _add_group(_state: State, command: AddGroup) -> AddGroup:
+def _add_group(state: State, command: AddGroup) -> AddGroup:
     if isinstance(command.group.work, Framework):
         raise InvalidField("type", "only the job master of a framework job can start workers")
+    if command.group.secrets and (job := state.job_of(command.uid)) is not None:
+        secrets_of(state, job.spec.project, command.group.secrets.values())
     return replace(command, spec_bytes=_check_added(command.group))
 
 

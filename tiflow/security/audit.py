@@ -9,6 +9,7 @@ from msgspec import Struct, json
 #: methods of lines that a master writes about its log. `object` of TRIMMED is the number of the oldest line that is
 #: kept, and `count` of LOST that of the lines that could not be written
 STARTED, STOPPED, TRIMMED, LOST = "AuditStarted", "AuditStopped", "AuditTrimmed", "AuditLost"
+UNKNOWN = "UNKNOWN"  #: outcome of a write that may have taken effect, for example because its caller has hung up
 
 
 class AuditLine(Struct, frozen=True):
@@ -24,7 +25,7 @@ class AuditLine(Struct, frozen=True):
     method: str  #: gRPC method or HTTP route; `*`: several
     object: str  #: id of the job, or name of the schedule, token, secret and so on
     project: str  #: of that object
-    outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED
+    outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN: it may have taken effect
     revision: int  #: of the replicated state afterwards
     count: int  #: number of equal calls for which the line stands
     previous: str  #: SHA-256 of the line before it, without its newline

@@ -29,7 +29,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     projects: tuple[str, ...] = ()  #: to which the role is limited; (): all
     proof: str = ""  #: token, certificate, local (see `rpc.local`) or task; "": none
     proof_id: str = ""  #: id of the token, or serial number of the certificate
-    issued_at_ms: int = 0  #: of the certificate
+    issued_at_ms: int = 0  #: of the certificate, for revocations; masters sign with the time just after the last one
     expires_at_ms: int = 0  #: 0: never
 
     def has_role(self, role: str) -> bool:

@@ -31,6 +31,7 @@ class Right(Struct, frozen=True):
     repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
     submits: bool = False  #: whether it counts as a submission
     adds: bool = False  #: whether it adds to the share of a project in another way
+    unarchives: bool = False  #: whether it does so if the job is archived
     job: str = ""  #: id of a job that must be in the caller's projects
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule
@@ -42,7 +43,7 @@ _VIEW_JOB, _CHANGE_JOB = Right(VIEWER, job="id"), Right(SUBMITTER, job="id")
 _CHANGE_POOL, _CHANGE_SCHEDULE = Right(SUBMITTER, repeats=True, uid="uid"), Right(SUBMITTER, schedule="name")
 _READ_EXECUTOR, _CALL_MEMBER = Right(VIEWER, uid="job_uid"), Right(also=(EXECUTOR,), uid="job_uid")
 #: an executor may use these two, and FindMember, only for an attempt that is placed on it now
-_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), repeats=True, job="holder.job_id", uid="holder.uid")
+_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid")
 _WORKERS = Right(also=(EXECUTOR,), uid="uid")
 _OPEN, _ANY_CALLER, _SUBMIT = Right(is_open=True), Right(VIEWER, (EXECUTOR, METRICS, JOIN)), Right(SUBMITTER)
 _SCRAPE, _CHANGE_MEMBER = Right(VIEWER, (METRICS,), shows_all=True), Right(SUBMITTER, is_audited=True, job="id")
@@ -58,9 +59,9 @@ RIGHTS: Final = {
     "DeleteJob": _CHANGE_JOB,
     "PauseJob": _CHANGE_JOB,
     "ResumeJob": _CHANGE_JOB,
-    "RetryJob": _CHANGE_JOB,
-    "RestartJob": _CHANGE_JOB,
-    "RerunLost": Right(SUBMITTER, job="id", uid="uid"),
+    "RetryJob": Right(SUBMITTER, unarchives=True, job="id"),
+    "RestartJob": Right(SUBMITTER, unarchives=True, job="id"),
+    "RerunLost": Right(SUBMITTER, unarchives=True, job="id", uid="uid"),
     "ListJobs": _VIEW,
     "GetJob": _VIEW_JOB,
     "WatchJob": Right(VIEWER, is_audited=True, job="id", uid="uid"),

@@ -8,7 +8,7 @@ from tiflow.config.security import AuditConfig
 from tiflow.master.access import audit as module
 from tiflow.master.access.audit import Audit
 from tiflow.master.access.audit_files import AuditFiles, Entry
-from tiflow.security.audit import check_chain, decode_line
+from tiflow.security.audit import UNKNOWN, check_chain, decode_line
 from tiflow.security.principal import STRANGER, USER, Principal
 
 OPS = Principal(USER, "ops")
@@ -60,13 +60,16 @@ async def test_a_flood_of_refusals_is_counted(tmp_path: Path):
     audit = Audit("m1", AuditFiles(tmp_path, "m1", AuditConfig()), lambda: (1, 2))
     for number in range(30_000):
         audit.record(STRANGER, f"10.0.0.{number % 2 * (number % 251)}", "GetJob", "UNAUTHENTICATED", str(number))
-    audit.record(OPS, "::1", "DeleteJob", "OK", "job")
+    for number in range(300):
+        audit.record(OPS, "::1", "PauseJob", "NOT_FOUND", str(number))
+    audit.record(OPS, "::1", "DeleteJob", UNKNOWN, "job")
 
     lines = list(map(decode_line, await read(audit)))
 
-    assert sum(line.count for line in lines) == 30_001
-    assert len(lines) < 2_100
-    assert "DeleteJob" in [line.method for line in lines]
+    assert sum(line.count for line in lines) == 30_301
+    assert len(lines) < 2_400
+    own = {(line.method, line.object) for line in lines if line.principal == "ops"}
+    assert {("PauseJob", "*"), ("DeleteJob", "job")} <= own
 
 
 async def test_lines_wait_for_a_full_disk_and_a_loss_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -17,14 +17,15 @@ from tiflow.master.access.audit_files import AuditFiles, Entry
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.status import from_rpc_error
-from tiflow.security.audit import LOST, STARTED, STOPPED
+from tiflow.security.audit import LOST, STARTED, STOPPED, UNKNOWN
 from tiflow.security.principal import MASTER, STRANGER, Caller, Principal
 
 GATHER_S = 0.05  #: lines that arrive within this time share a write
 SYNC_S = 5.0  #: minimum interval between two flushes to the disk, which delay those of the Raft log
 WINDOW_S = 60.0  #: equal lines within this time are counted
 KINDS_MAX = 10_000  #: different lines that are counted in a window
-FAILURES_MAX, FAILURES_PER_PEER_MAX = 2_000, 200  #: different failures in a window; further ones lose their details
+#: different failures in a window, of all strangers and of one caller; further ones lose their details
+FAILURES_MAX, FAILURES_PER_CALLER_MAX = 2_000, 200
 QUEUE_MAX = 20_000
 RETRY_S = 1.0
 PART_BYTES = 256 << 10
@@ -62,12 +63,13 @@ class Audit:
         """Add a line. `outcome` is the name of a gRPC status. Failures, and calls with `repeats`, are written once
         per window, and then with their count."""
         entry = Entry(principal, peer, method[:256], outcome, subject[:256], project[:256])
-        if outcome != "OK" and entry not in self._repeats:
+        has_failed = outcome not in ("OK", UNKNOWN)
+        if has_failed and entry not in self._repeats:
             entry = self._bounded(entry)
         if entry in self._repeats:
             self._repeats[entry] += 1
             return
-        if outcome != "OK" or (repeats and len(self._repeats) < KINDS_MAX):
+        if has_failed or (repeats and len(self._repeats) < KINDS_MAX):
             self._repeats[entry] = 0
         self._add(entry)
 
@@ -116,12 +118,13 @@ class Audit:
 
     def _bounded(self, entry: Entry) -> Entry:
         """Return a new failure, or its summary, so that a flood cannot rotate the log away."""
-        source = entry.principal.name, entry.peer
-        if self._failures[("", "")] >= FAILURES_MAX:
+        who, is_stranger = entry.principal, entry.principal is STRANGER
+        source = who.name, entry.peer * is_stranger
+        if is_stranger and self._failures["", "*"] >= FAILURES_MAX:
             return Entry(STRANGER, "*", "*", entry.outcome)
-        if self._failures[source] >= FAILURES_PER_PEER_MAX:
-            return Entry(entry.principal, entry.peer, "*", entry.outcome)
-        self._failures.update({source, ("", "")})
+        if self._failures[source] >= FAILURES_PER_CALLER_MAX:
+            return Entry(who, entry.peer, "*" if is_stranger else entry.method, entry.outcome, "*")
+        self._failures.update([source, *[("", "*")] * is_stranger])
         return entry
 
     def _add(self, entry: Entry) -> None:

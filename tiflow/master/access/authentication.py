@@ -10,7 +10,7 @@ from tiflow.master.access.identity import Identity
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Access, AccessToken
 from tiflow.security import signed, tokens
-from tiflow.security.principal import MASTER, SUBMITTER, TASK, UNVERIFIED, USER, Principal
+from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, Principal
 from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
@@ -191,4 +191,6 @@ def wrong_token() -> Unauthenticated:
 
 
 def _has_ended(principal: Principal, how: str) -> str:
-    return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; ask an administrator for a new one"
+    joins = principal.kind == EXECUTOR or principal.role == JOIN
+    remedy = "join with a new token from `tiflow executor token`" if joins else "ask an administrator for a new one"
+    return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; {remedy}"

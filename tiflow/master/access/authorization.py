@@ -48,8 +48,10 @@ async def check_projects(
     if right.spec:
         request = replace(request, **{right.spec: _in_own_project(principal, getattr(request, right.spec))})
         project = getattr(request, right.spec).project
-    if right.submits or right.adds:
-        _check_new(reader.state, principal, request, project, share)
+    only_reads = hasattr(request, "holder") and not request.holder.attempt
+    unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
+    if right.submits or right.adds or unarchives:
+        _check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
     if waiter := getattr(request, "waiter", None):  # it would get the priority of that job, and free its slot
         waiting = reader.state.job_of(waiter.job_uid)
         if waiting is None or not principal.sees(waiting.spec.project):
@@ -83,7 +85,9 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
         )
     if type(request) is api.CreateToken:
         return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
-    return name or getattr(request, "id", ""), name.rpartition("/")[0]  # secrets begin with their project
+    return name or getattr(request, "id", "") or getattr(request, "host", ""), name.rpartition("/")[
+        0
+    ]  # secrets begin with their project
 
 
 def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
@@ -149,7 +153,7 @@ def field(request: Any, path: str, default: Any) -> Any:
 _getter = cache(attrgetter)
 
 
-def _check_new(state: State, principal: Principal, request: Any, project: str, share: float) -> None:
+def _check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
     """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
     id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
     if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
@@ -159,7 +163,7 @@ def _check_new(state: State, principal: Principal, request: Any, project: str, s
     if type(request) is api.CreateSchedule and request.name not in state.schedules:
         schedules = sum(one.spec.project == project for one in state.schedules.values())
         used.append(("schedules", schedules, limits.schedules_max))
-    elif hasattr(request, "token_at_ms") and project in state.summary_of:
+    elif is_job and project in state.summary_of:
         used.append(("jobs that are not archived", len(state.summary_of[project].states), limits.jobs_max))
     for what, amount, most in used:
         if amount >= most * share and not _is_repeated(state, request):

@@ -73,7 +73,7 @@ class Gate:
         return principal, peer, forwarded
 
     @asynccontextmanager
-    async def admit(self, method: str, request: object, context: Any) -> AsyncIterator[None]:
+    async def admit(self, method: str, context: Any) -> AsyncIterator[None]:
         """Guard a call of Raft or a session; see `GuardedServer`."""
         caller = await self.caller(method, context)
         try:

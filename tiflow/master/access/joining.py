@@ -60,7 +60,9 @@ class JoinService:
         if f"{name}/{principal.proof_id}" in access.revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
         key = load_public_key(request.public_key)
-        certificate = authority.sign(key, Principal(EXECUTOR, name), [request.host], self._ttl)
+        # not the time: it must count as older than each revocation that is not applied yet, whatever the clocks say
+        executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
+        certificate = authority.sign(key, executor, [request.host], self._ttl)
         if principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(UseToken(principal.proof_id, hashlib.sha256(request.public_key).digest()))
         return authority.trusted(), certificate

@@ -9,6 +9,7 @@ from collections.abc import Awaitable
 from time import monotonic
 
 from tiflow.errors import Throttled
+from tiflow.rpc.callers import Uploads
 from tiflow.security.principal import TASK, Principal
 
 CALLS_MAX = 64  #: that are processed at the same time
@@ -23,6 +24,7 @@ class Allowance:
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
+        self.uploads = Uploads()
         self._calls = self._bytes = 0
         self._call_due_s = self._submission_due_s = 0.0
 
@@ -67,7 +69,7 @@ class Allowance:
             self._waiting.popleft().set_result(None)
 
     def is_idle(self, now_s: float) -> bool:
-        return not self._calls and max(self._call_due_s, self._submission_due_s) <= now_s
+        return not (self._calls or self.uploads.count) and max(self._call_due_s, self._submission_due_s) <= now_s
 
 
 class Limits:

@@ -86,7 +86,7 @@ class AccessService:
         check_id("name", request.name)
         if self._identity.tls is None:
             raise FailedPrecondition("this cluster uses no certificates; `tiflow token revoke` revokes a token")
-        joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN and not one.used_by)
+        joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN)
         ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
         await self._revoke(RevokeCertificates(request.name, ids))
         if request.name in {master.name for master in await self._ask_masters()}:

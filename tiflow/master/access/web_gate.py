@@ -13,6 +13,7 @@ from tiflow.master.access.gate import Gate
 from tiflow.master.access.limits import Limits
 from tiflow.sched.state import State
 from tiflow.security import rights
+from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import MASTER, METRICS, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
@@ -51,6 +52,7 @@ class WebGate:
                 if turn := allowance.enter(size_bytes, submits=False):
                     await turn
                 leave = partial(allowance.leave, size_bytes)
+                self._authenticator.check(principal)
             # the route reads the same state, because nothing waits in between
             if right.job and (job := self._state().jobs.get(scope["path_params"][right.job])):
                 about = job.id, job.spec.project
@@ -66,7 +68,7 @@ class WebGate:
             if leave:
                 leave()
             if is_audited:
-                outcome = "CANCELLED" if not status else "OK" if status < 400 else f"HTTP_{status}"
+                outcome = "OK" if 0 < status < 400 else UNKNOWN  # a job master may change something, and then fail
                 self._audit.record(principal, peer, f"{scope['method']} {scope['path']}", outcome, *about)
 
     def note_other_site(self, scope: Scope) -> None:

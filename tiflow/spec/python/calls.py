@@ -14,6 +14,7 @@ import reprlib
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, TypeAlias
 
@@ -140,15 +141,20 @@ def decode(data: bytes) -> Any:
 
 
 def call(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], let_through: type[BaseException]
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    let_through: type[BaseException],
+    mask: Callable[[str], str] | None = None,
 ) -> bytes:
-    """Call a function and return its encoded outcome: a value, or an exception other than `let_through`."""
+    """Call a function and return its encoded outcome: a value, or an exception other than `let_through`.
+    `mask` hides secrets in the text of an exception."""
     try:
         outcome: Outcome = [True, dumps(run(function, *args, **kwargs))]
     except let_through:
         raise
     except BaseException as error:  # noqa: BLE001  like concurrent.futures, it is raised in the client
-        outcome = _failure(error)
+        outcome = _failure(error) if mask is None else _masked_failure(error, mask)
     return msgpack.encode(outcome)
 
 
@@ -200,6 +206,15 @@ def _failure(error: BaseException) -> Outcome:
     except Exception:  # noqa: BLE001  the exception, or one of its attributes, cannot be pickled
         pickled = None
     return [False, pickled, _escape(description)[-1_000:], _escape(trace)[-TRACEBACK_CHARS_MAX:]]
+
+
+def _masked_failure(error: BaseException, mask: Callable[[str], str]) -> Outcome:
+    """Viewers can read it. An exception that has a secret outside of its arguments is only described."""
+    with suppress(Exception):  # `args` may be a property
+        error.args = tuple(mask(one) if type(one) is str else one for one in error.args)
+    _, pickled, description, trace = _failure(error)
+    text = (pickled or b"").decode(errors="replace")
+    return [False, pickled if mask(text) == text else None, mask(description), mask(trace)]
 
 
 def _user_traceback(error: BaseException) -> Any:
