@@ -53,7 +53,8 @@ def check_names(*texts: str) -> None:
 def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster, monkeypatch):
     executor = f"127.0.0.1:{free_port()}"
     patches = dict.fromkeys(("m1", "m2", "m3"), PATCH)
-    cluster = new_cluster(executors=1, slots=2, executor_config={"http-addr": executor}, patches=patches)
+    configs = {"executor_config": {"http-addr": executor}, "master_config": {"executor-groups": {"a": {"slots": 1}}}}
+    cluster = new_cluster(executors=1, slots=2, patches=patches, **configs)
     client, http = cluster.client(), cluster.http_addresses
     client._masters.call(api.CreateToken(*parse(TOKEN), "prometheus", "metrics"))
     client.run_command(["true"], count=5, id="done").wait()

@@ -45,7 +45,6 @@ HEALTHY: Series = peers(1, 1) | {
     'slots state="free"': 4,
     "tasks_placed_total": 7,
 }
-ALIVE = 'executors state="alive"'
 #: the alert and its severities, series with which it alone fires, and similar series with which nothing fires
 CASES: list[tuple[str, Series, Series]] = [
     ("NoLeader page", {"raft_is_leader": "1x14 0 0"}, {"raft_is_leader": "1x15 0"}),
@@ -62,8 +61,8 @@ CASES: list[tuple[str, Series, Series]] = [
     ("LoopLag page", slow("loop_lag", 0.25, 2), slow("loop_lag", 0.25, 2) | {"raft_election_timeout_seconds": 2}),
     (
         "ExecutorsLost page",
-        {ALIVE: "10x60 7x10", 'executors state="gone"': "0x60 3x10", "at": 65},
-        {ALIVE: "10x60 stale", f'{ALIVE},pod="new leader"': "_x61 8x10", "at": 65},
+        {"executors_fixed": "10x60 7x10", "at": 65},
+        {"executors_fixed": "10x60 stale", 'executors_fixed pod="new leader"': "_x61 8x10", "at": 65},
     ),
     ("NothingPlaced page", queued("none"), queued("quota")),
     ("NothingPlaced page", queued("selector"), queued("selector") | {"tasks_placed_total": rate(1)}),

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, span
+from tiflow.spec.model import is_automatic
 from tiflow.startup import importing
 from tiflow.terminal import size
 
@@ -108,7 +109,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
                 one.slots,
                 one.running,
                 ", ".join(_resource(name, amount) for name, amount in one.capacity.items()) or "-",
-                ",".join(f"{key}={value}" for key, value in one.labels.items() if not _is_own(key)) or "-",
+                ",".join(f"{key}={value}" for key, value in one.labels.items() if not is_automatic(key)) or "-",
                 ago(one.registered_at_ms or None),
                 one.version,
             )
@@ -180,11 +181,6 @@ def _resource(name: str, amount: int) -> str:
     if name == "memory":
         return f"memory={size(amount).replace(' ', '')}"
     return f"{name}={amount / 1_000:g}" if name == "cpu" else f"{name}={amount}"
-
-
-def _is_own(label: str) -> bool:
-    """Whether every executor has a label of that kind."""
-    return label in ("python", "sandbox") or label.startswith("job-type.")
 
 
 def _state(info: "ExecutorInfo") -> str:

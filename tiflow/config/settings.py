@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.config.executor_groups import SLOTS_MAX, parse_executor_groups
 from tiflow.config.security import (
     AuditConfig,
     ExecutorSecurity,
@@ -156,6 +157,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     backup: BackupConfig = BackupConfig()
     traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
+    executor_groups: dict[str, Any] = {}  #: see `parse_executor_groups`
     security: MasterSecurity = MasterSecurity()
     audit: AuditConfig = AuditConfig()
     log: LogConfig = LogConfig()
@@ -270,7 +272,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 
     @property
     def drain_timeout_s(self) -> float:
-        return parse_duration_ms(self.drain_timeout, "drain-timeout", 0) / 1_000
+        return parse_duration_ms(self.drain_timeout, "drain-timeout", 0, YEAR_MS) / 1_000
 
     @property
     def capacity(self) -> dict[str, int]:
@@ -357,6 +359,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     check_timings(checked, where)
     _finalize_after_ms(config.raft.finalize_after, where("raft.finalize-after"))
     _check_backoff(config.job_backoff, where)
+    parse_executor_groups(config.executor_groups, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
     parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
     if not 0 < config.traces.share <= 1:
@@ -455,7 +458,7 @@ def _check_tasks(config: ExecutorConfig, where: Where) -> None:
             raise InvalidArgument(
                 f'{where("job-types")}.{name} = {show(entry)}: must be MODULE:CLASS, for example "ourjobs.tail:Tail"'
             )
-    parse_duration_ms(config.drain_timeout, where("drain-timeout"), 0)
+    parse_duration_ms(config.drain_timeout, where("drain-timeout"), 0, YEAR_MS)
     parse_bytes(worker.growth_max, where("worker.growth-max"), 1 << 20)
     parse_duration_ms(retention.logs_age, where("retention.logs-age"), 1_000, YEAR_MS)
     parse_bytes(retention.logs_size, where("retention.logs-size"), 1 << 20)
@@ -498,7 +501,6 @@ def prepare_data_dir(path: str, key: str = "data-dir", *, private: bool = True) 
 
 # ---- helpers
 
-SLOTS_MAX = 4_096
 DISK_RESERVE_BYTES_MAX = 1 << 40
 YEAR_MS = 366 * 86_400_000
 RETENTION_MS_MAX = 3_650 * 86_400_000

@@ -16,6 +16,7 @@ from starlette.routing import Route
 from tiflow import connections, eventloop
 from tiflow import log as logging_setup
 from tiflow.clock import SystemClock
+from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
@@ -149,7 +150,8 @@ class _Master:
             self.feed,
             metadata=self._metadata_state,
             differs=lambda: self.comparison.difference is not None,
-            clocks_ms=self.clock.offsets_ms,
+            clocks=self.clock,
+            executor_groups=parse_executor_groups(config.executor_groups),
         )
         names = tuple(member.name for member in self.members)
         self.storage = StorageService(
@@ -168,6 +170,9 @@ class _Master:
         open_engine(metadata_url(self.config)).dispose()  # reports an invalid URL now; does not connect
         if (warning := metadata_warning(self.config)) is not None:
             log.warning("metadata_not_shared", reason=warning)
+        if self.config.executor_groups and not self.config.results.store:
+            reason = "a task runs again if its executor is scaled in before a large result is read; set results.store"
+            log.warning("results_not_shared", reason=reason)
         if self.restore and not self.config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         if self.config.security.insecure:

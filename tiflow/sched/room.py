@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from tiflow.sched.model import Executor
 from tiflow.sched.state import State
+from tiflow.spec.model import ExecutorGroup
 
 Load: TypeAlias = Mapping[int, int]  #: need of a task → number of tasks with this need
 Needs: TypeAlias = tuple[tuple[str, int], ...]  #: (resource, amount) that a task needs
@@ -30,7 +31,7 @@ def blocked_max(state: State, executor: Executor) -> int:
     return executor.slots + state.limits.blocked_max
 
 
-def capacity_of(executor: Executor, resource: str) -> int:
+def capacity_of(executor: Executor | ExecutorGroup, resource: str) -> int:
     """Return the capacity of an executor for a resource. If it is not set, cpu and memory are unlimited, others 0."""
     unless_given = UNLIMITED if resource in UNLIMITED_UNLESS_GIVEN else 0
     return executor.capacity.get(resource, unless_given)

@@ -3,7 +3,7 @@
 Records are immutable and compared by content.
 """
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
@@ -111,12 +111,27 @@ class Framework(Record, frozen=True, tag="framework", tag_field="work"):
 
 Work: TypeAlias = Command | Python | Call | Framework
 MASTER_GROUP = "master"  #: name of the group whose only task is the job master
+GROUP_LABEL = "group"  #: its value is the name of the `ExecutorGroup` of an executor
 TYPE_LABEL = "job-type."  #: prefix of the labels for the job types that an executor has installed
 
 
 def advertised(type: str) -> Selector:
     """Return a selector for executors that have a job type installed."""
     return Selector(TYPE_LABEL + type, "exists")
+
+
+def is_automatic(label: str) -> bool:
+    """Whether executors set a label by themselves."""
+    return label in ("python", "sandbox") or label.startswith(TYPE_LABEL)
+
+
+class ExecutorGroup(NamedTuple):
+    """Equal executors that an autoscaler starts and stops. The fields describe one of them."""
+
+    name: str
+    slots: int
+    labels: dict[str, str]  #: including GROUP_LABEL
+    capacity: dict[str, int]  #: cpu in thousandths of a core, memory in bytes; these two are unlimited if missing
 
 
 class RetryPolicy(Record, frozen=True):

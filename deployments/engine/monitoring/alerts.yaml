@@ -76,8 +76,7 @@ groups:
           runbook_url: docs/runbooks.md#tiflowlooplag
       - alert: TiflowExecutorsLost
         expr: |
-          max(sum without (state) (tiflow_executors{job="tiflow", state!="gone"}))
-            < 0.8 * max(sum without (state) (tiflow_executors{job="tiflow", state!="gone"} offset 1h))
+          max(tiflow_executors_fixed{job="tiflow"}) < 0.8 * max(tiflow_executors_fixed{job="tiflow"} offset 1h)
         for: 2m
         labels: {severity: page, job: tiflow}
         annotations:

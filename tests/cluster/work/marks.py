@@ -52,6 +52,15 @@ def gated(path: str) -> None:
         time.sleep(0.02)
 
 
+def gated_once(item: list[Any]) -> str:
+    """Record the start, run until the gate exists, and return a large result."""
+    path, gate, number = item
+    mark(path, "start")
+    while not os.path.exists(gate):
+        time.sleep(0.2)
+    return str(number) * 1_000
+
+
 def echo(item: Any) -> Any:
     return item
 

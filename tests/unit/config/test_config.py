@@ -193,7 +193,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("", {"labels": ["zone"]}, ['--labels = "zone"', "write NAME=VALUE"]),
         ("[labels]\nzone = 1", {}, ['labels = {"zone": 1}', "must be a string"]),
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
-        ("drain-timeout = '2d'", {}, ['drain-timeout = "2d"', "must be"]),
+        ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
         ("log-bytes-max = 1", {}, ["log-bytes-max = 1", "64KiB"]),
         ("[worker]\npreload = ['a b']", {}, ['worker.preload = "a b"', "must be the name of a module"]),
         ("[worker]\ntasks-max = -1", {}, ["worker.tasks-max = -1", "0 (unlimited)"]),

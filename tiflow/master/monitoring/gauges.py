@@ -1,27 +1,34 @@
-"""The metrics that are read from Raft and from the state at each scrape. None of them visits jobs."""
+"""The metrics that are read from Raft and from the state at each scrape. Only those of executor groups visit jobs."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiflow.master.session import Session
+from tiflow.master.slices import in_slices
 from tiflow.master.views import executor_state
 from tiflow.metrics import Page
 from tiflow.raft.node import RaftNode
 from tiflow.sched.model import JobState
+from tiflow.sched.scaling import Demands
 from tiflow.sched.state import State
+from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
+
+
+def _is_recent(raft: RaftNode, contact_ms: int | None) -> bool:
+    return contact_ms is not None and contact_ms <= raft.election_timeout_s * 1_000
+
+
+def has_leader(raft: RaftNode) -> bool:
+    node = raft.status()
+    return node.leader is not None and _is_recent(raft, node.leader_contact_ms)
 
 
 def write_raft(page: Page, raft: RaftNode) -> None:
     node, config = raft.status(), raft.config
-
-    def is_recent(contact_ms: int | None) -> bool:
-        return contact_ms is not None and contact_ms <= raft.election_timeout_s * 1_000
-
-    has_leader = node.leader is not None and is_recent(node.leader_contact_ms)
     for name, text, value in (
         ("term", "Current term", node.term),
         ("is_leader", "1 on the leader", node.role == "leader"),
-        ("has_leader", "1 if there was contact with a leader within the election timeout", has_leader),
+        ("has_leader", "1 if there was contact with a leader within the election timeout", has_leader(raft)),
         ("members", "Configured masters", len(config.members)),
         ("election_timeout_seconds", "raft.election-timeout-min", config.election_timeout_ms[0] / 1_000),
         ("commit_index", "Commit index", node.commit_index),
@@ -38,7 +45,7 @@ def write_raft(page: Page, raft: RaftNode) -> None:
     page.histogram("tiflow_raft_fsync_seconds", "Time to write and sync a batch of the log", raft.fsync_seconds)
     lags = {peer.name: peer.lag for peer in node.peers}
     page.gauge("tiflow_raft_peer_lag_entries", "Entries that a follower has not acknowledged", lags, "peer")
-    up = {peer.name: peer.connected and is_recent(peer.last_contact_ms) for peer in node.peers}
+    up = {peer.name: peer.connected and _is_recent(raft, peer.last_contact_ms) for peer in node.peers}
     page.gauge("tiflow_raft_peer_up", "1 if a follower has answered within the election timeout", up, "peer")
 
 
@@ -52,7 +59,12 @@ def write_jobs(page: Page, state: State, wall_ms: int) -> None:
     page.gauge("tiflow_schedule_late_seconds", "Delay of the most overdue schedule", late_ms / 1_000)
 
 
-def write_executors(page: Page, state: State, sessions: Mapping[str, Session]) -> None:
+def write_executors(
+    page: Page, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup]
+) -> None:
+    scaled = {group.name for group in groups}
+    fixed = sum(state.executors[uid].labels.get(GROUP_LABEL) not in scaled for uid in state.names.values())
+    page.gauge("tiflow_executors_fixed", "Executors that are not gone and not in an autoscaled group", fixed)
     executors, slots = count_executors(state, sessions)
     page.gauge("tiflow_executors", "Executors", executors, "state")
     page.gauge("tiflow_slots", "Slots of all executors", slots, "state")
@@ -72,6 +84,21 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
             rest = "drained" if name != "alive" else "free" if session and session.takes_tasks else "unavailable"
             slots[rest] += executor.slots - used
     return executors, slots
+
+
+async def write_executor_groups(page: Page, state: State, groups: Sequence[ExecutorGroup], wall_ms: int) -> None:
+    demands = Demands(state, groups, state.now_ms + max(0, wall_ms - state.wall_ms))
+    async for uid in in_slices(demands.jobs()):
+        demands.add(uid)
+    loads = demands.loads()
+    for field, text in (
+        ("executors", "Executors that are alive"),
+        ("used_slots", "Slots with a task"),
+        ("waiting_slots", "Tasks that could start if the group had room"),
+        ("wanted_executors", "Executors that the running and waiting tasks need"),
+    ):
+        values = {name: getattr(load, field) for name, load in loads.items()}
+        page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
 
 
 def write_metadata(page: Page, status: Mapping[str, Any]) -> None:

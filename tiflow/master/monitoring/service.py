@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from itertools import chain, starmap
 from typing import Any, Final
@@ -13,6 +13,7 @@ from starlette.routing import Route
 from tiflow import __version__
 from tiflow.errors import NotLeader
 from tiflow.log import dropped_lines
+from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import CLOCKS_SHOWN_MAX
 from tiflow.master.feed import Feed
 from tiflow.master.leader import Leader
@@ -27,6 +28,7 @@ from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
+from tiflow.spec.model import ExecutorGroup
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
 READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a ready master has not applied yet
@@ -35,8 +37,7 @@ log = structlog.get_logger()
 
 
 class Monitoring:
-    """`metadata` returns the fields of `MetadataInfo`, `differs` whether the states of the masters differ, and
-    `clocks_ms` the offsets of the other masters."""
+    """`metadata` returns the fields of `MetadataInfo`, `differs` whether the states of the masters differ."""
 
     def __init__(
         self,
@@ -47,7 +48,8 @@ class Monitoring:
         *,
         metadata: Callable[[], dict[str, Any]],
         differs: Callable[[], bool],
-        clocks_ms: Callable[[], dict[str, int]],
+        clocks: Clocks,
+        executor_groups: Sequence[ExecutorGroup],
     ) -> None:
         self._raft = raft
         self._machine = machine
@@ -55,7 +57,8 @@ class Monitoring:
         self._feed = feed
         self._metadata = metadata
         self._differs = differs
-        self._clocks_ms = clocks_ms
+        self._clocks = clocks
+        self._executor_groups = executor_groups
         self.http = HttpMetrics()
         self.grpc = ServerCounts()
         self._process = ProcessMetrics()
@@ -124,7 +127,7 @@ class Monitoring:
         if leader is not None:  # the state of a follower may have any age
             self._work.projects.write_gauges(page, state)
             gauges.write_jobs(page, state, leader.wall_ms())
-            gauges.write_executors(page, state, leader.sessions)
+            gauges.write_executors(page, state, leader.sessions, self._executor_groups)
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.lease_age_s())
         self._write_clocks(page, leader)
         page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
@@ -133,10 +136,13 @@ class Monitoring:
         page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
         self.http.write(page)
         self._process.write(page)
+        # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
+        if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
+            await gauges.write_executor_groups(page, state, self._executor_groups, self._clocks.now_ms())
         return str(page)
 
     def _write_clocks(self, page: Page, leader: Leader | None) -> None:
-        offsets = {("master", name): offset_ms / 1_000 for name, offset_ms in self._clocks_ms().items()}
+        offsets = {("master", name): offset_ms / 1_000 for name, offset_ms in self._clocks.offsets_ms().items()}
         sessions = leader.sessions.values() if leader is not None else ()
         for session in nlargest(CLOCKS_SHOWN_MAX, sessions, key=lambda one: abs(one.clock_offset_ms)):
             offsets["executor", session.name] = session.clock_offset_ms / 1_000

@@ -1,0 +1,57 @@
+"""The setting `[executor-groups.NAME]` of masters: executors that an autoscaler starts and stops."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
+from tiflow.spec.parse import check_label, parse_resources
+from tiflow.spec.rules import ID_CHARS, ID_WORDS
+from tiflow.spec.validate import check_resources
+from tiflow.toml import Where, check_keys, type_error
+from tiflow.values import show
+
+GROUPS_MAX = 100  #: each group adds series to the metrics
+SLOTS_MAX = 4_096  #: of one executor
+
+
+class _Table(Struct, frozen=True, forbid_unknown_fields=True):
+    slots: int = 0
+    labels: dict[str, str] = {}
+    resources: dict[str, Any] = {}
+
+
+def parse_executor_groups(tables: Mapping[str, Any], where: Where = str) -> tuple[ExecutorGroup, ...]:
+    """Return the groups in the order of the settings. Raises InvalidArgument."""
+    key = where("executor-groups")
+    if len(tables) > GROUPS_MAX:
+        raise InvalidArgument(f"{key}: must have at most {GROUPS_MAX} groups, got {len(tables)}")
+    for name, table in tables.items():
+        if not re.fullmatch(ID_CHARS, name):
+            raise InvalidArgument(f"{key}: the name {show(name)} must be {ID_WORDS}")
+        if not isinstance(table, dict):
+            raise InvalidArgument(f"{key}.{name} = {show(table)}: must be a table; write [executor-groups.NAME]")
+    return tuple(_parse(name, table, f"{key}.{name}") for name, table in tables.items())
+
+
+def _parse(name: str, tree: dict[str, Any], key: str) -> ExecutorGroup:
+    check_keys(tree, _Table, key)
+    try:
+        table = msgspec.convert(tree, _Table)
+    except msgspec.ValidationError as error:
+        raise type_error(error, tree, lambda inner: f"{key}.{inner}") from None
+    if not 1 <= table.slots <= SLOTS_MAX:
+        raise InvalidArgument(
+            f"{key}.slots = {table.slots}: must be between 1 and {SLOTS_MAX}; set the slots of one executor"
+        )
+    for label, value in table.labels.items():
+        check_label(label, value, f"{key}.labels")
+    if (own := table.labels.get(GROUP_LABEL, name)) != name:
+        raise InvalidArgument(f"{key}.labels.{GROUP_LABEL} = {show(own)}: must be the name of the group; remove it")
+    capacity = parse_resources(table.resources, f"{key}.resources")
+    check_resources(capacity, f"{key}.resources")
+    return ExecutorGroup(name, table.slots, table.labels | {GROUP_LABEL: name}, capacity)
