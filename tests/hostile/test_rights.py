@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -256,6 +257,32 @@ def test_a_revocation_ends_open_streams(callers: Callers):
     for stream in streams:
         with pytest.raises(tiflow.Unauthenticated, match="was revoked"):
             list(zip(range(8), stream, strict=False))
+
+
+HOLD_CALLS = """
+import asyncio, pathlib
+from tiflow.master.access import limits
+limits.SUBMISSIONS_PER_S = 0.1  # so each submission waits
+async def wait(*_):
+    (held := pathlib.Path({path!r})).touch()
+    while held.exists():
+        await asyncio.sleep(0.02)
+limits.Allowance._wait = wait
+"""
+
+
+def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
+    held = tmp_path / "held"
+    patches = {"m1": HOLD_CALLS.format(path=str(held))}
+    with Cluster(masters=1, executors=0, patches=patches) as cluster, ThreadPoolExecutor() as threads:
+        token = cluster.cli("token", "create", "leaver", "--role", "submitter", check=True).stdout.strip()
+        submission = threads.submit(cluster.client(token=token).run_command, ["true"])
+        eventually(held.exists)
+
+        cluster.client().tokens.revoke(token)
+        held.unlink()
+
+        assert isinstance(submission.exception(), tiflow.Unauthenticated)
 
 
 def test_a_master_replaces_its_revoked_token(callers: Callers):

@@ -5,6 +5,7 @@ evidently have no room for them, so the group needs these, and new ones for the 
 needs only the sum of the shares of its running tasks: the surplus executors drain, and new tasks go to the others.
 """
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from math import ceil
@@ -18,6 +19,7 @@ from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Sel
 from tiflow.spec.selectors import selects
 
 RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
+ITEMS_LEAD_MS = 600_000  #: a schedule fails if no executor can list its items, so one starts this long before
 
 _Requirements: TypeAlias = tuple[tuple[Selector, ...], Needs]
 
@@ -51,14 +53,12 @@ class _Tally:
 
 
 class Demands:
-    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change between the calls.
+    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change between the calls."""
 
-    `now_ms` is log time.
-    """
-
-    def __init__(self, state: State, groups: Sequence[ExecutorGroup], now_ms: Millis) -> None:
+    def __init__(self, state: State, groups: Sequence[ExecutorGroup], wall_ms: Millis) -> None:
         self._state = state
-        self._now_ms = now_ms
+        self._wall_ms = wall_ms
+        self._now_ms = state.now_ms + max(0, wall_ms - state.wall_ms)  # an idle log has an old time
         self._tallies = {group.name: _Tally(group) for group in groups}
         self._chosen: dict[_Requirements, _Tally | None] = {}
         self._counted: Counter[str] = Counter()  #: waiting tasks by project
@@ -74,18 +74,25 @@ class Demands:
             self._add_waiting(job)
 
     def loads(self) -> dict[str, GroupLoad]:
-        """Return the result by name of the group. O(executors)."""
+        """Return the result by name of the group. O(executors + schedules that are due soon)."""
         state = self._state
         members: dict[str | None, list[str]] = {}
         for uid in state.names.values():
             members.setdefault(state.executors[uid].labels.get(GROUP_LABEL), []).append(uid)
-        loads = {}
+        loads, listing = {}, self._listing()
         for name, tally in self._tallies.items():
             executors = [state.executors[uid] for uid in members.get(name, ())]
             used = sum(min(state.active(one.uid), one.slots) for one in executors)
             wanted = tally.wanted(one.uid for one in executors if one.name in state.drains)
-            loads[name] = GroupLoad(len(executors), used, tally.waiting, wanted)
+            loads[name] = GroupLoad(len(executors), used, tally.waiting, max(wanted, int(tally in listing)))
         return loads
+
+    def _listing(self) -> set[_Tally | None]:
+        """Return the groups that must soon list the items of a schedule."""
+        state = self._state
+        soon = state.fires[: bisect_left(state.fires, (self._wall_ms + ITEMS_LEAD_MS,))]
+        specs = (spec for _, name in soon for spec in state.schedules[name].spec.groups)
+        return {self._choose(spec) for spec in specs if spec.items_from}
 
     def _add_running(self, job: Job) -> None:
         state = self._state

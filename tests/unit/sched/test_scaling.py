@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import DrainExecutor, ExpireExecutor, PlaceTasks, SetProject
+from tiflow.sched.commands import DrainExecutor, ExpireExecutor, PlaceTasks, PutSchedule, SetProject
 from tiflow.sched.model import Executor
 from tiflow.sched.plan import plan
-from tiflow.sched.scaling import RETRY_LEAD_MS, Demands, GroupLoad
-from tiflow.spec.model import PlacementPolicy, Selector
+from tiflow.sched.scaling import ITEMS_LEAD_MS, RETRY_LEAD_MS, Demands, GroupLoad
+from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 GROUPS = parse_executor_groups(
     {
@@ -95,6 +95,17 @@ def test_a_group_grows_if_its_free_slots_are_of_no_use_and_shrinks_if_nothing_wa
 
     cluster.apply(DrainExecutor(start(cluster, "cpu", 3).name))
     assert wanted(cluster) == {"cpu": 5}
+
+
+def test_an_executor_starts_before_a_schedule_must_list_its_items():
+    cluster = Cluster()
+    spec = JobSpec("", (GroupSpec("g", Command(("true",)), count=0, items_glob="/in/*", retry=POLICY),))
+    due_ms = cluster.now_ms + ITEMS_LEAD_MS + 1
+    cluster.apply(PutSchedule("nightly", spec, "0 3 * * *", "UTC", "token", "skip", "skip", 1, due_ms))
+    assert wanted(cluster) == {}
+
+    cluster.now_ms += 2
+    assert wanted(cluster) == {"cpu": 1}
 
 
 @pytest.mark.parametrize(

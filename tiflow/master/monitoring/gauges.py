@@ -87,7 +87,7 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
 
 
 async def write_executor_groups(page: Page, state: State, groups: Sequence[ExecutorGroup], wall_ms: int) -> None:
-    demands = Demands(state, groups, state.now_ms + max(0, wall_ms - state.wall_ms))
+    demands = Demands(state, groups, wall_ms)
     async for uid in in_slices(demands.jobs()):
         demands.add(uid)
     loads = demands.loads()
