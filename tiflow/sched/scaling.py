@@ -53,7 +53,7 @@ class _Tally:
 
 
 class Demands:
-    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change between the calls."""
+    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change in between."""
 
     def __init__(self, state: State, groups: Sequence[ExecutorGroup], wall_ms: Millis) -> None:
         self._state = state
