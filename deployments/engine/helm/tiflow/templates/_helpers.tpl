@@ -1,14 +1,20 @@
-{{- define "tiflow.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag }}
+{{/* Names, labels and small parts that several objects share. "(a, b)" means that the argument is such a list. */}}
+
+{{- define "tiflow.name" -}}{{ .Values.nameOverride | default "tiflow" }}{{- end }}
+
+{{/* The start of the name of each object. */}}
+{{- define "tiflow.fullname" -}}
+{{ .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
 {{- end }}
 
-{{- define "tiflow.masters" -}}{{ .Release.Name }}-server-master{{- end }}
-{{- define "tiflow.executors" -}}{{ .Release.Name }}-executor{{- end }}
-{{- define "tiflow.mysql" -}}{{ .Release.Name }}-metastore-framework-mysql{{- end }}
+{{- define "tiflow.masters" -}}{{ include "tiflow.fullname" . }}-server-master{{- end }}
+{{- define "tiflow.executors" -}}{{ include "tiflow.fullname" . }}-executor{{- end }}
+{{- define "tiflow.mysql" -}}{{ include "tiflow.fullname" . }}-metastore-framework-mysql{{- end }}
+{{- define "tiflow.chaos" -}}
+{{ include "tiflow.fullname" . }}-chaos-test-case{{ if gt (int .Release.Revision) 1 }}-{{ .Release.Revision }}{{ end }}
+{{- end }}
 
-{{- define "tiflow.chaos" -}}{{ .Release.Name }}-chaos-test-case{{ if gt (int .Release.Revision) 1 }}-{{ .Release.Revision }}{{ end }}{{- end }}
-
-{{/* host:port of all masters, separated by commas; names must not change: masters identify each other by them */}}
+{{/* host:port of all masters, separated by commas. The names must not change: masters identify each other by them. */}}
 {{- define "tiflow.peers" -}}
 {{- $masters := include "tiflow.masters" . -}}
 {{- $peers := list -}}
@@ -18,103 +24,108 @@
 {{- join "," $peers -}}
 {{- end }}
 
-{{- define "tiflow.labels" -}}
-app.kubernetes.io/name: tiflow
-app.kubernetes.io/instance: {{ .Release.Name }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
-{{- end }}
-
-{{/* (root, component) */}}
+{{/* (root, component). Kubernetes cannot change the selector of a StatefulSet. */}}
 {{- define "tiflow.selector" -}}
-app.kubernetes.io/name: tiflow
-app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
-app.kubernetes.io/component: {{ index . 1 }}
-{{- end }}
-
-{{- define "tiflow.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
-{{- end }}
-
-{{/* (root, component, kind, topologyKey) */}}
-{{- define "tiflow.affinity" -}}
-{{- $term := dict "topologyKey" (index . 3) "labelSelector" (dict "matchLabels" (include "tiflow.selector" . | fromYaml)) -}}
-{{- if eq (index . 2) "hard" }}
-affinity:
-  podAntiAffinity:
-    requiredDuringSchedulingIgnoredDuringExecution:
-      - {{ $term | toYaml | nindent 8 | trim }}
-{{- else if eq (index . 2) "soft" }}
-affinity:
-  podAntiAffinity:
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm: {{- $term | toYaml | nindent 10 }}
+app.kubernetes.io/name: {{ include "tiflow.name" (index . 0) | quote }}
+app.kubernetes.io/instance: {{ (index . 0).Release.Name | quote }}
+{{- with index . 1 }}
+app.kubernetes.io/component: {{ . }}
 {{- end }}
 {{- end }}
 
-{{- define "tiflow.masterToml" -}}
-http-addr = "0.0.0.0:10250"
-data-dir = "/data"
-{{ with .Values.serverMaster.config }}{{ . }}
-{{ end }}
-{{- if not (contains "allowed-hosts" (.Values.serverMaster.config | default "")) }}
-{{- $api := printf "%s-api" (include "tiflow.masters" .) }}
-[http]
-allowed-hosts = ["{{ $api }}", "{{ $api }}.{{ .Release.Namespace }}", "{{ $api }}.{{ .Release.Namespace }}.svc"]
-{{ end }}
-[security]
-{{- if .Values.security.insecure }}
-insecure = true
-{{- else }}
-ca-path = "/keys/ca.crt"
-ca-key-path = "/keys/ca.key"
-tokens = [
-  { name = "{{ include "tiflow.executors" . }}-*", role = "join", file = "/keys/join" },
-  { name = "prometheus", role = "metrics", file = "/keys/metrics" },
-  { name = "helm-test", role = "submitter", file = "/keys/test" },
-]
+{{/* Labels and annotations of an object or a pod: dict of root, and optionally name, component, labels, annotations. */}}
+{{- define "tiflow.metadata" -}}
+{{- $root := .root }}
+{{- $labels := dict
+  "app.kubernetes.io/version" $root.Chart.AppVersion
+  "app.kubernetes.io/managed-by" $root.Release.Service
+  "helm.sh/chart" (printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_") }}
+{{- $selector := include "tiflow.selector" (list $root (.component | default "")) | fromYaml }}
+{{- with .name -}}
+name: {{ . }}
+namespace: {{ $root.Release.Namespace | quote }}
+{{ end -}}
+labels: {{- mergeOverwrite $labels $root.Values.commonLabels (.labels | default dict) $selector | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict $root.Values.commonAnnotations (.annotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- define "tiflow.executorToml" -}}
-data-dir = "/data"
-slots = {{ int .Values.executor.slots }}
-drain-timeout = "{{ sub (int .Values.executor.terminationGracePeriodSeconds) 10 }}s"
-{{ with .Values.executor.config }}{{ . }}
-{{ end }}
-[security]
-{{- if .Values.security.insecure }}
-insecure = true
-{{- else }}
-ca-path = "/keys/ca.crt"
-token-file = "/keys/token"
+{{/* (root, image): `image` is a text, or has registry, repository, tag and digest. */}}
+{{- define "tiflow.image" -}}
+{{- $image := index . 1 }}
+{{- $registry := ((index . 0).Values.global).imageRegistry }}
+{{- if kindIs "map" $image }}
+{{- $registry = $registry | default $image.registry }}
+{{- $image = printf "%s%s" $image.repository (empty $image.digest | ternary (print ":" $image.tag) (print "@" $image.digest)) }}
+{{- end }}
+{{- with $registry }}
+{{- $image = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll `^([^/]*[.:][^/]*|localhost)/` $image "") }}
+{{- end }}
+{{- $image }}
+{{- end }}
+
+{{/* (root, storage): the spec of a PersistentVolumeClaim */}}
+{{- define "tiflow.claim" -}}
+{{- $storage := index . 1 -}}
+accessModes: {{ $storage.accessModes | default (list "ReadWriteOnce") | toJson }}
+{{- with $storage.storageClassName | default ((index . 0).Values.global).storageClass }}
+storageClassName: {{ eq . "-" | ternary "" . | quote }}
+{{- end }}
+resources:
+  requests: {storage: {{ $storage.size | quote }}}
+{{- end }}
+
+{{/* (root, values of a component): the part of a StatefulSet for its volumes, which Kubernetes mostly cannot change */}}
+{{- define "tiflow.storage" -}}
+{{- $values := index . 1 }}
+{{- with $values.persistentVolumeClaimRetentionPolicy -}}
+persistentVolumeClaimRetentionPolicy: {{ toJson . }}
+{{ end -}}
+volumeClaimTemplates:
+  - metadata:
+      name: data
+      {{- with pick $values.storage "labels" "annotations" }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+    spec: {{- include "tiflow.claim" (list (index . 0) $values.storage) | nindent 6 }}
+{{- end }}
+
+{{/* dict of root, name, component, values */}}
+{{- define "tiflow.disruptionBudget" -}}
+{{- $budget := .values.podDisruptionBudget }}
+{{- if $budget.enabled }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "tiflow.metadata" . | nindent 2 }}
+spec:
+  {{- if hasKey $budget "minAvailable" }}
+  minAvailable: {{ $budget.minAvailable }}
+  {{- else }}
+  maxUnavailable: {{ dig "maxUnavailable" (.values.maxUnavailable | default 1) $budget }}
+  {{- end }}
+  selector:
+    matchLabels: {{- include "tiflow.selector" (list .root .component) | nindent 6 }}
 {{- end }}
 {{- end }}
 
-{{/* "true" unless security.insecure is set */}}
-{{- define "tiflow.secure" -}}
-{{- if hasKey .Values "tls" }}
-{{- fail "tls: was replaced by security, and TLS is now the default; remove tls from your values, and do not use --reuse-values (docs/kubernetes.md)" }}
-{{- end }}
-{{- if not .Values.security.insecure }}true{{ end }}
-{{- end }}
-
-{{/* (root, purpose): name of the Secret; the purposes are ca, join, metrics and test */}}
+{{/* (root, purpose): name of a Secret; the purposes are ca, join, metrics, test, backup and autoscaler */}}
 {{- define "tiflow.secret" -}}
 {{- $root := index . 0 }}
-{{- get $root.Values.security (printf "%sSecret" (index . 1)) | default (printf "%s-%s" $root.Release.Name (index . 1)) }}
+{{- get $root.Values.security (printf "%sSecret" (index . 1)) | default (printf "%s-%s" (include "tiflow.fullname" $root) (index . 1)) }}
 {{- end }}
 
-{{/* (root, purpose, mode of the token): the volume with a token and the certificate of the CA */}}
-{{- define "tiflow.tokenVolume" -}}
-- name: keys
-  secret:
-    secretName: {{ include "tiflow.secret" . }}
-    items:
-      - {key: ca.crt, path: ca.crt, mode: 0444}
-      - {key: token, path: token, mode: {{ index . 2 }}}
+{{- define "tiflow.mysqlSecret" -}}
+{{ .Values.metadata.mysql.existingSecret | default (include "tiflow.mysql" .) }}
+{{- end }}
+
+{{/* The tokens that masters know from their settings, by purpose. */}}
+{{- define "tiflow.tokens" -}}
+join: {name: "{{ include "tiflow.executors" . }}-*", role: join}
+metrics: {name: prometheus, role: metrics}
+test: {name: helm-test, role: submitter}
+{{- if .Values.backup.enabled }}
+backup: {name: backup, role: admin}
+{{- end }}
 {{- end }}

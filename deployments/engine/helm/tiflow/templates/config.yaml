@@ -1,10 +1,10 @@
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ .Release.Name }}-config
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
+metadata: {{- include "tiflow.metadata" (dict "root" . "name" (printf "%s-config" (include "tiflow.fullname" .))) | nindent 2 }}
 data:
   master.toml: |
     {{- include "tiflow.masterToml" . | nindent 4 }}
-  executor.toml: |
-    {{- include "tiflow.executorToml" . | nindent 4 }}
+  {{- range include "tiflow.groups" . | fromYaml }}
+  {{ .component }}.toml: |
+    {{- include "tiflow.executorToml" (list $ .) | nindent 4 }}
+  {{- end }}

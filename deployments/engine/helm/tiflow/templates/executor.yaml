@@ -1,149 +1,106 @@
-{{- $executors := include "tiflow.executors" . }}
+{{- range $group := include "tiflow.groups" . | fromYaml }}
+{{- $it := dict "root" $ "name" .name "component" .component "values" $group "base" "tiflow.executorPod" }}
+---
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $executors }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    app.kubernetes.io/component: executor
+metadata: {{- include "tiflow.metadata" $it | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "tiflow.selector" (list . "executor") | nindent 4 }}
+  selector: {{- include "tiflow.selector" (list $ .component) | nindent 4 }}
   ports:
     - {name: grpc, port: 10241, targetPort: grpc, protocol: TCP}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ $executors }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-spec:
-  maxUnavailable: {{ .Values.executor.maxUnavailable }}
-  selector:
-    matchLabels: {{- include "tiflow.selector" (list . "executor") | nindent 6 }}
+{{- include "tiflow.disruptionBudget" $it }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $executors }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    app.kubernetes.io/component: executor
+metadata: {{- include "tiflow.metadata" (set (omit $it "values") "annotations" .annotations) | nindent 2 }}
 spec:
-  serviceName: {{ $executors }}
-  replicas: {{ int .Values.executor.replicas }}
+  serviceName: {{ .name }}
+  {{- if not .autoscaling.enabled }}
+  replicas: {{ int .replicas }}
+  {{- end }}
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  updateStrategy: {{ toJson .updateStrategy }}
   selector:
-    matchLabels: {{- include "tiflow.selector" (list . "executor") | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "tiflow.labels" . | nindent 8 }}
-        app.kubernetes.io/component: executor
-      annotations:
-        checksum/config: {{ include "tiflow.executorToml" . | sha256sum }}
-        {{- with .Values.executor.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ int .Values.executor.terminationGracePeriodSeconds }}
-      {{- if .Values.executor.taskUser }}
-      # Kubernetes gives capabilities only to root. fsGroup would make the join token readable by a group.
-      securityContext:
-        runAsUser: 0
-        runAsGroup: 0
-        {{- with omit .Values.podSecurityContext "runAsNonRoot" "runAsUser" "runAsGroup" "fsGroup" "fsGroupChangePolicy" }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-      {{- else }}
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- include "tiflow.affinity" (list . "executor" .Values.executor.antiAffinity .Values.executor.topologyKey) | nindent 6 }}
-      {{- with .Values.executor.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.executor.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      containers:
-        - name: executor
-          image: {{ include "tiflow.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args:
-            - executor
-            - --config=/config/executor.toml
-            - --name=$(POD_NAME)
-            - --join={{ include "tiflow.peers" . }}
-            - --addr=0.0.0.0:10241
-            - --advertise-addr=$(POD_NAME).{{ $executors }}.{{ .Release.Namespace }}.svc:10241
-            {{- range $key, $value := .Values.executor.labels }}
-            - --labels={{ $key }}={{ $value }}
-            {{- end }}
-            {{- with .Values.executor.taskUser }}
-            - --sandbox-user={{ . }}
-            {{- end }}
-            {{- if .Values.serviceMonitor.executors }}
-            - --http-addr=0.0.0.0:10251
-            {{- end }}
-            - --log-level={{ .Values.executor.logLevel }}
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # for tasks that submit jobs
-            - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
-          ports:
-            - {name: grpc, containerPort: 10241, protocol: TCP}
-            {{- if .Values.serviceMonitor.executors }}
-            - {name: http, containerPort: 10251, protocol: TCP}
-            {{- end }}
-          livenessProbe:
-            tcpSocket: {port: grpc}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            tcpSocket: {port: grpc}
-            periodSeconds: 5
-          startupProbe:
-            tcpSocket: {port: grpc}
-            periodSeconds: 2
-            # a new executor listens only after the masters have given it a certificate
-            failureThreshold: 300
-          resources: {{- toYaml .Values.executor.resources | nindent 12 }}
-          {{- $security := include "tiflow.containerSecurity" . | fromYaml }}
-          {{- if .Values.executor.taskUser }}
-          {{- $_ := set $security.capabilities "add" (list "CHOWN" "KILL" "SETGID" "SETUID") }}
-          {{- end }}
-          securityContext: {{- toYaml $security | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: tmp, mountPath: /tmp}
-            - {name: config, mountPath: /config, readOnly: true}
-            {{- if not .Values.security.insecure }}
-            - {name: keys, mountPath: /keys, readOnly: true}
-            {{- end }}
-      volumes:
-        - name: tmp
-          emptyDir: {}
-        - name: config
-          configMap:
-            name: {{ .Release.Name }}-config
-            # tasks can read this volume, and the settings of masters may contain passwords
-            items: [{key: executor.toml, path: executor.toml}]
-        {{- if not .Values.security.insecure }}
-        {{- include "tiflow.tokenVolume" (list $ "join" "0400") | nindent 8 }}
-        {{- end }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.executor.storage.storageClassName }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.executor.storage.size }}}
+    matchLabels: {{- include "tiflow.selector" (list $ .component) | nindent 6 }}
+  template: {{- include "tiflow.pod" $it | nindent 4 }}
+  {{- include "tiflow.storage" (list $ $group) | nindent 2 }}
+{{- end }}
+
+{{- define "tiflow.executorPod" }}
+{{- $group := .values }}
+{{- with .root }}
+token: join
+annotations:
+  checksum/config: {{ include "tiflow.executorToml" (list . $group) | sha256sum | quote }}
+container:
+  name: executor
+  args:
+    - executor
+    - --config=/config/executor.toml
+    - --name=$(POD_NAME)
+    - --join={{ include "tiflow.peers" . }}
+    - --addr=0.0.0.0:10241
+    - --advertise-addr=$(POD_NAME).{{ $group.name }}.{{ .Release.Namespace }}.svc:10241
+    {{- if or (omit $group.labels "group") (not (include "tiflow.configures" (list $group "labels"))) }}
+    {{- range $key, $value := $group.labels }}
+    - {{ printf "--labels=%s=%v" $key $value | quote }}
+    {{- end }}
+    {{- end }}
+    {{- if not (include "tiflow.configures" (list $group "resources")) }}
+    {{- range $key, $value := $group.offered }}
+    - {{ printf "--resources=%s=%s" $key (toJson $value | trimAll `"`) | quote }}
+    {{- end }}
+    {{- end }}
+    {{- with $group.taskUser }}
+    - --sandbox-user={{ . }}
+    {{- end }}
+    {{- if .Values.serviceMonitor.executors }}
+    - --http-addr=0.0.0.0:10251
+    {{- end }}
+    - --log-level={{ $group.logLevel }}
+  env:
+    - name: POD_NAME
+      valueFrom: {fieldRef: {fieldPath: metadata.name}}
+    # for tasks that submit jobs
+    - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
+  ports:
+    - {name: grpc, containerPort: 10241, protocol: TCP}
+    {{- if .Values.serviceMonitor.executors }}
+    - {name: http, containerPort: 10251, protocol: TCP}
+    {{- end }}
+  livenessProbe:
+    tcpSocket: {port: grpc}
+    periodSeconds: 10
+    timeoutSeconds: 5
+    failureThreshold: 6
+  readinessProbe:
+    tcpSocket: {port: grpc}
+    periodSeconds: 5
+  startupProbe:
+    tcpSocket: {port: grpc}
+    periodSeconds: 2
+    # a new executor listens only after the masters have given it a certificate
+    failureThreshold: 300
+  {{- if $group.taskUser }}
+  securityContext:
+    capabilities: {add: [CHOWN, KILL, SETGID, SETUID]}
+  {{- end }}
+  volumeMounts:
+    - {name: data, mountPath: /data}
+    - {name: config, mountPath: /config, readOnly: true}
+spec:
+  {{- if $group.taskUser }}
+  # Kubernetes gives capabilities only to root. fsGroup would make the join token readable by a group.
+  {{- $common := omit (.Values.podSecurityContext | default dict) "runAsNonRoot" "fsGroup" "fsGroupChangePolicy" }}
+  securityContext: {{ set (set $common "runAsUser" 0) "runAsGroup" 0 | toJson }}
+  {{- end }}
+  volumes:
+    - name: config
+      configMap:
+        name: {{ include "tiflow.fullname" . }}-config
+        # tasks can read this volume, and the settings of masters may contain passwords
+        items: [{key: {{ $group.component }}.toml, path: executor.toml}]
+{{- end }}
+{{- end }}

@@ -6,24 +6,17 @@
 {{- $rules = replace "docs/runbooks.md" .Values.prometheusRule.runbookUrl $rules }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata:
-  name: {{ .Release.Name }}-alerts
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    {{- with .Values.prometheusRule.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-spec: {{- fromYaml $rules | toYaml | nindent 2 }}
+metadata: {{- include "tiflow.metadata" (dict "root" . "name" (printf "%s-alerts" (include "tiflow.fullname" .)) "labels" .Values.prometheusRule.labels "annotations" .Values.prometheusRule.annotations) | nindent 2 }}
+spec:
+  {{- $groups := (fromYaml $rules).groups }}
+  {{- with .Values.prometheusRule.rules }}{{ $groups = append $groups (dict "name" "additional" "rules" .) }}{{ end }}
+  groups: {{- toYaml $groups | nindent 4 }}
 {{- end }}
 {{- if .Values.grafanaDashboard.enabled }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ .Release.Name }}-dashboard
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    {{- with .Values.grafanaDashboard.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "tiflow.metadata" (dict "root" . "name" (printf "%s-dashboard" (include "tiflow.fullname" .)) "labels" .Values.grafanaDashboard.labels "annotations" .Values.grafanaDashboard.annotations) | nindent 2 }}
 data:
   tiflow.json: |
     {{- .Files.Get "files/dashboard.json" | trim | nindent 4 }}

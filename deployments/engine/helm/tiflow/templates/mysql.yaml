@@ -1,98 +1,72 @@
-{{- if .Values.metadata.mysql.enabled }}
-{{- $mysql := include "tiflow.mysql" . }}
-{{- $old := (lookup "v1" "Secret" .Release.Namespace $mysql).data | default dict }}
-{{- $password := .Values.metadata.mysql.password | default (get $old "password" | b64dec) | default (randAlphaNum 24) }}
-{{- $root := .Values.metadata.mysql.rootPassword | default (get $old "root-password" | b64dec) | default (randAlphaNum 24) }}
+{{- with .Values.metadata.mysql }}
+{{- if .enabled }}
+{{- $mysql := include "tiflow.mysql" $ }}
+{{- $it := dict "root" $ "name" $mysql "component" "mysql" "values" . "base" "tiflow.mysqlPod" }}
+{{- if and .password .rootPassword }}
+# `helm uninstall` keeps the volume of MySQL, so it also keeps the passwords.
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $mysql }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-  annotations:
-    # `helm uninstall` keeps the volume of MySQL, so the next installation needs the same passwords
-    helm.sh/resource-policy: keep
+metadata: {{- include "tiflow.metadata" (dict "root" $ "name" $mysql "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 type: Opaque
 stringData:
-  password: {{ $password | quote }}
-  root-password: {{ $root | quote }}
-  url: mysql+pymysql://tiflow:{{ $password | urlquery }}@{{ $mysql }}:3306/tiflow
+  password: {{ quote .password }}
+  root-password: {{ quote .rootPassword }}
+  url: mysql+pymysql://tiflow:{{ urlquery .password | replace "+" "%20" }}@{{ $mysql }}:3306/tiflow
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $mysql }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    app.kubernetes.io/component: mysql
+metadata: {{- include "tiflow.metadata" $it | nindent 2 }}
 spec:
   clusterIP: None
-  selector: {{- include "tiflow.selector" (list . "mysql") | nindent 4 }}
+  selector: {{- include "tiflow.selector" (list $ "mysql") | nindent 4 }}
   ports:
     - {name: mysql, port: 3306, targetPort: mysql, protocol: TCP}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $mysql }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    app.kubernetes.io/component: mysql
+metadata: {{- include "tiflow.metadata" (set (omit $it "values") "annotations" .annotations) | nindent 2 }}
 spec:
   serviceName: {{ $mysql }}
   replicas: 1
   selector:
-    matchLabels: {{- include "tiflow.selector" (list . "mysql") | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "tiflow.labels" . | nindent 8 }}
-        app.kubernetes.io/component: mysql
-    spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        seccompProfile: {type: RuntimeDefault}
-      containers:
-        - name: mysql
-          image: {{ .Values.metadata.mysql.image }}
-          imagePullPolicy: IfNotPresent
-          env:
-            - {name: MYSQL_DATABASE, value: tiflow}
-            - {name: MYSQL_USER, value: tiflow}
-            - name: MYSQL_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $mysql }}, key: password}}
-            - name: MYSQL_ROOT_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $mysql }}, key: root-password}}
-          ports:
-            - {name: mysql, containerPort: 3306, protocol: TCP}
-          readinessProbe:
-            exec:
-              command: [sh, -c, 'mysqladmin -h127.0.0.1 -utiflow -p"$MYSQL_PASSWORD" ping']
-            periodSeconds: 5
-            timeoutSeconds: 5
-          livenessProbe:
-            tcpSocket: {port: mysql}
-            periodSeconds: 10
-            failureThreshold: 6
-          startupProbe:
-            tcpSocket: {port: mysql}
-            periodSeconds: 3
-            failureThreshold: 100
-          resources: {{- toYaml .Values.metadata.mysql.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/mysql, subPath: mysql}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.metadata.mysql.storage.storageClassName }}
-        storageClassName: {{ . }}
-        {{- end }}
-        resources:
-          requests: {storage: {{ .Values.metadata.mysql.storage.size }}}
+    matchLabels: {{- include "tiflow.selector" (list $ "mysql") | nindent 6 }}
+  template: {{- include "tiflow.pod" $it | nindent 4 }}
+  {{- include "tiflow.storage" (list $ .) | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- define "tiflow.mysqlPod" }}
+{{- $secret := include "tiflow.mysqlSecret" .root | quote }}
+container:
+  name: mysql
+  image: {{ include "tiflow.image" (list .root .values.image) | quote }}
+  imagePullPolicy: {{ .values.imagePullPolicy }}
+  env:
+    - {name: MYSQL_DATABASE, value: tiflow}
+    - {name: MYSQL_USER, value: tiflow}
+    - name: MYSQL_PASSWORD
+      valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
+    - name: MYSQL_ROOT_PASSWORD
+      valueFrom: {secretKeyRef: {name: {{ $secret }}, key: root-password}}
+  ports:
+    - {name: mysql, containerPort: 3306, protocol: TCP}
+  readinessProbe:
+    exec:
+      command: [sh, -c, 'mysqladmin -h127.0.0.1 -utiflow -p"$MYSQL_PASSWORD" ping']
+    periodSeconds: 5
+    timeoutSeconds: 5
+  livenessProbe:
+    tcpSocket: {port: mysql}
+    periodSeconds: 10
+    failureThreshold: 6
+  startupProbe:
+    tcpSocket: {port: mysql}
+    periodSeconds: 3
+    failureThreshold: 100
+  securityContext: {readOnlyRootFilesystem: false}
+  volumeMounts:
+    - {name: data, mountPath: /var/lib/mysql, subPath: mysql}
+spec:
+  securityContext: {{ toJson .values.podSecurityContext }}
 {{- end }}

@@ -1,59 +1,44 @@
 {{- if .Values.networkPolicy.enabled }}
-# Allow connections to masters and executors from this release and from clients.
-{{- $own := dict "podSelector" (dict "matchLabels" (dict "app.kubernetes.io/name" "tiflow" "app.kubernetes.io/instance" .Release.Name)) }}
-{{- $from := prepend .Values.networkPolicy.clients $own }}
-{{- range $component, $ports := dict "server-master" (list 10240 10242 10250) "executor" (list 10241 10251) }}
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: {{ $.Release.Name }}-{{ $component }}
-  labels: {{- include "tiflow.labels" $ | nindent 4 }}
-spec:
-  podSelector:
-    matchLabels: {{- include "tiflow.selector" (list $ $component) | nindent 6 }}
-  policyTypes: [Ingress]
-  ingress:
-    - from: {{- toYaml $from | nindent 8 }}
-      ports:
-        {{- range $ports }}
-        - {port: {{ . }}, protocol: TCP}
-        {{- end }}
+{{- $select := dict "executor" (include "tiflow.allExecutors" . | fromYaml) }}
+{{- range list "" "server-master" "mysql" "chaos-test-case" }}
+{{- $_ := set $select . (dict "matchLabels" (include "tiflow.selector" (list $ .) | fromYaml)) }}
 {{- end }}
+{{- $clients := prepend .Values.networkPolicy.clients (dict "podSelector" (get $select "")) }}
+{{- $httpClients := .Values.networkPolicy.httpClients }}
+{{- if include "tiflow.kedaCallsMasters" . }}
+{{- $keda := dict "kubernetes.io/metadata.name" .Values.networkPolicy.kedaNamespace }}
+{{- $httpClients = append $httpClients (dict "namespaceSelector" (dict "matchLabels" $keda)) }}
+{{- end }}
+
+{{- /* by component: pairs of peers and ports */}}
+{{- $rules := dict
+  "server-master" (list (list $clients (list 10240 10242 10250)) (list $httpClients (list 10250)))
+  "executor" (list (list $clients (list 10241 10251))) }}
 {{- if .Values.chaosTestCase.enabled }}
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: {{ .Release.Name }}-chaos-test-case
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-spec:
-  podSelector:
-    matchLabels: {{- include "tiflow.selector" (list . "chaos-test-case") | nindent 6 }}
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels: {{- include "tiflow.selector" (list . "executor") | nindent 14 }}
-      ports:
-        - {port: 10260, protocol: TCP}
+{{- $_ := set $rules "chaos-test-case" (list (list (list (dict "podSelector" $select.executor)) (list 10260))) }}
 {{- end }}
 {{- if .Values.metadata.mysql.enabled }}
+{{- $_ := set $rules "mysql" (list (list (list (dict "podSelector" (get $select "server-master"))) (list 3306))) }}
+{{- end }}
+{{- range $component, $pairs := $rules }}
+{{- $name := eq $component "mysql" | ternary (include "tiflow.mysql" $) (printf "%s-%s" (include "tiflow.fullname" $) $component) }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ include "tiflow.mysql" . }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
+metadata: {{- include "tiflow.metadata" (dict "root" $ "name" $name) | nindent 2 }}
 spec:
-  podSelector:
-    matchLabels: {{- include "tiflow.selector" (list . "mysql") | nindent 6 }}
+  podSelector: {{- get $select $component | toYaml | nindent 4 }}
   policyTypes: [Ingress]
   ingress:
-    - from:
-        - podSelector:
-            matchLabels: {{- include "tiflow.selector" (list . "server-master") | nindent 14 }}
+    {{- range $pairs }}
+    {{- /* a rule without peers would allow all */}}
+    {{- if first . }}
+    - from: {{- first . | toYaml | nindent 8 }}
       ports:
-        - {port: 3306, protocol: TCP}
+        {{- range last . }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+    {{- end }}
+    {{- end }}
 {{- end }}
 {{- end }}

@@ -1,35 +1,92 @@
+{{- /*
+A Job creates the missing Secrets inside the cluster, so that the rendered chart has no keys and is the same each time.
+One Secret per purpose: a node can read all keys of each Secret that one of its pods uses.
+*/}}
+{{- $wanted := dict }}
 {{- if not .Values.security.insecure }}
-{{- /* One Secret per purpose: a node can read all keys of each Secret that one of its pods uses. */}}
-{{- $caName := include "tiflow.secret" (list . "ca") }}
-{{- $ca := (lookup "v1" "Secret" .Release.Namespace $caName).data | default dict }}
-{{- $secrets := dict }}
-{{- if not .Values.security.caSecret }}
-{{- if not $ca }}
-{{- $new := genCAWithKey "tiflow CA" 3650 (genPrivateKey "ecdsa") }}
-{{- $ca = dict "tls.crt" (b64enc $new.Cert) "tls.key" (b64enc $new.Key) }}
-{{- end }}
-{{- $_ := set $secrets $caName $ca }}
-{{- end }}
-{{- range $purpose := list "join" "metrics" "test" }}
-{{- if not (get $.Values.security (printf "%sSecret" $purpose)) }}
-{{- $name := include "tiflow.secret" (list $ $purpose) }}
-{{- $old := (lookup "v1" "Secret" $.Release.Namespace $name).data | default dict }}
-{{- $token := get $old "token" | default (printf "tf_%s_%s" (randAlphaNum 12) (randAlphaNum 48) | b64enc) }}
-{{- $missing := printf "security.caSecret = %s: cannot read tls.crt of this Secret; create it first, or also set security.%sSecret" $caName $purpose }}
-{{- $_ := set $secrets $name (dict "token" $token "ca.crt" (required $missing (get $ca "tls.crt"))) }}
+{{- $purposes := append (include "tiflow.tokens" . | fromYaml | keys) "ca" }}
+{{- if include "tiflow.kedaCallsMasters" . }}{{ $purposes = append $purposes "autoscaler" }}{{ end }}
+{{- range $purposes }}
+{{- if not (get $.Values.security (printf "%sSecret" .)) }}{{ $_ := set $wanted . (include "tiflow.secret" (list $ .)) }}{{ end }}
 {{- end }}
 {{- end }}
-{{- range $name, $data := $secrets }}
+{{- $ca := empty $wanted | ternary "" (include "tiflow.secret" (list . "ca")) }}
+{{- $mysql := .Values.metadata.mysql }}
+{{- if and $mysql.enabled (not $mysql.existingSecret) (not (and $mysql.password $mysql.rootPassword)) }}
+{{- $_ := set $wanted "mysql" (include "tiflow.mysql" .) }}
+{{- end }}
+
+{{- if $wanted }}
+{{- $name := printf "%s-secrets" (include "tiflow.fullname" .) }}
+{{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $metadata := include "tiflow.metadata" (dict "root" . "name" $name "component" "secrets" "annotations" (merge (dict "helm.sh/hook-weight" "-2") $hook)) }}
+{{- $hasPassword := and $wanted.mysql (or $mysql.password $mysql.rootPassword) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- $metadata | nindent 2 }}
+automountServiceAccountToken: false
 ---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- $metadata | nindent 2 }}
+rules:
+  # Kubernetes cannot limit `create` to names
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get, patch], resourceNames: {{ values $wanted | sortAlpha | toJson }}}
+  {{- if and $ca (not $wanted.ca) }}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ quote $ca }}]}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}
+{{- if $hasPassword }}
+---
+# The one password of MySQL that is in the values.
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $name }}
-  labels: {{- include "tiflow.labels" $ | nindent 4 }}
-  annotations:
-    # `helm uninstall` keeps the volumes, so the next installation needs the same keys
-    helm.sh/resource-policy: keep
-type: Opaque
-data: {{- toYaml $data | nindent 2 }}
+metadata: {{- $metadata | nindent 2 }}
+stringData:
+  MYSQL_PASSWORD: {{ quote $mysql.password }}
+  MYSQL_ROOT_PASSWORD: {{ quote $mysql.rootPassword }}
 {{- end }}
+---
+{{- $it := dict "root" . "name" $name "component" "secrets" "values" .Values.secretsJob "base" "tiflow.secretsPod" "wanted" $wanted "ca" $ca "hasPassword" $hasPassword }}
+apiVersion: batch/v1
+kind: Job
+metadata: {{- include "tiflow.metadata" (set (omit $it "values") "annotations" (merge (dict "helm.sh/hook-weight" "-1" "helm.sh/hook-output-log-policy" "hook-failed") $hook)) | nindent 2 }}
+spec:
+  backoffLimit: 2
+  template: {{- include "tiflow.pod" $it | nindent 4 }}
+{{- end }}
+
+{{- define "tiflow.secretsPod" }}
+{{- /* Argo CD must not prune the Secrets, and helm may adopt them if a chart renders them again */}}
+{{- $annotations := dict
+  "argocd.argoproj.io/compare-options" "IgnoreExtraneous"
+  "argocd.argoproj.io/sync-options" "Prune=false,Delete=false"
+  "helm.sh/resource-policy" "keep"
+  "meta.helm.sh/release-name" .root.Release.Name
+  "meta.helm.sh/release-namespace" .root.Release.Namespace }}
+{{- $metadata := include "tiflow.metadata" (dict "root" .root "annotations" $annotations) | fromYaml }}
+container:
+  name: secrets
+  command: [tini, --, python3, -c]
+  args:
+    - {{ .root.Files.Get "files/create_secrets.py" | toJson }}
+  env:
+    - name: PLAN
+      value: {{ dict "namespace" .root.Release.Namespace "metadata" $metadata "ca" .ca "secrets" .wanted | toJson | toJson }}
+    - {name: ACCOUNT_DIR, value: /var/run/secrets/kubernetes.io/serviceaccount}
+  {{- if .hasPassword }}
+  envFrom:
+    - secretRef: {name: {{ .name }}}
+  {{- end }}
+spec:
+  restartPolicy: Never
+  serviceAccountName: {{ .name }}
+  automountServiceAccountToken: true
 {{- end }}

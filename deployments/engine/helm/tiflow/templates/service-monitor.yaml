@@ -1,24 +1,21 @@
 {{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ include "tiflow.masters" . }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "tiflow.metadata" (dict "root" . "name" (include "tiflow.masters" .) "labels" .Values.serviceMonitor.labels "annotations" .Values.serviceMonitor.annotations) | nindent 2 }}
 spec:
   selector:
-    matchLabels:
-      app.kubernetes.io/instance: {{ .Release.Name }}
+    matchLabels: {{- include "tiflow.selector" (list . "server-master") | nindent 6 }}
       tiflow.io/metrics: "true"
   endpoints:
     {{- range $path, $suffix := dict "/metrics" "" "/metrics/jobs" "-jobs" }}
     - port: http
       path: {{ $path }}
-      interval: {{ $.Values.serviceMonitor.interval }}
+      {{- pick $.Values.serviceMonitor "interval" "scrapeTimeout" "metricRelabelings" | toYaml | nindent 6 }}
       relabelings:
         - {targetLabel: job, replacement: {{ include "tiflow.masters" $ }}{{ $suffix }}}
+        {{- with $.Values.serviceMonitor.relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- if not $.Values.security.insecure }}
       scheme: https
       {{- $secret := include "tiflow.secret" (list $ "metrics") }}
@@ -34,18 +31,12 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata:
-  name: {{ include "tiflow.executors" . }}
-  labels: {{- include "tiflow.labels" . | nindent 4 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "tiflow.metadata" (dict "root" . "name" (include "tiflow.executors" .) "labels" .Values.serviceMonitor.labels "annotations" .Values.serviceMonitor.annotations) | nindent 2 }}
 spec:
-  selector:
-    matchLabels: {{- include "tiflow.selector" (list . "executor") | nindent 6 }}
+  selector: {{- include "tiflow.allExecutors" . | nindent 4 }}
   podMetricsEndpoints:
     - port: http
-      interval: {{ .Values.serviceMonitor.interval }}
+      {{- pick .Values.serviceMonitor "interval" "scrapeTimeout" "metricRelabelings" "relabelings" | toYaml | nindent 6 }}
       {{- if not .Values.security.insecure }}
       scheme: https
       # executors have no name in common, and Prometheus sends them no token

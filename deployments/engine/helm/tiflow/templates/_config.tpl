@@ -1,0 +1,83 @@
+{{/* The settings files of masters and executors. */}}
+
+{{- define "tiflow.masterToml" -}}
+http-addr = "0.0.0.0:10250"
+data-dir = "/data"
+{{- $api := printf "%s-api" (include "tiflow.masters" .) }}
+{{- $service := printf "%s.%s.svc" $api .Release.Namespace }}
+{{- $hosts := list $api (printf "%s.%s" $api .Release.Namespace) $service (printf "%s.%s" $service .Values.clusterDomain) }}
+{{- if .Values.ingress.enabled }}
+{{- $hosts = concat $hosts (include "tiflow.ingressHosts" . | fromYamlArray) }}
+{{- end }}
+{{- $hosts = toJson $hosts | trimAll "[]" }}
+{{- /* TOML allows a table only once, so the hosts go into that of the user if there is one */}}
+{{- $config := .Values.serverMaster.config }}
+{{- $list := `(?m)^[^#\n]*allowed-hosts\s*=\s*\[` }}
+{{- $table := `(?m)^\s*\[http\].*$` }}
+{{- if regexMatch $list $config }}
+{{ regexReplaceAll $list $config (printf "${0}%s, " $hosts) }}
+{{- else if regexMatch $table $config }}
+{{ regexReplaceAll $table $config (printf "${0}\nallowed-hosts = [%s]" $hosts) }}
+{{- else }}
+{{ $config }}
+[http]
+allowed-hosts = [{{ $hosts }}]
+{{- end }}
+{{- range include "tiflow.groups" . | fromYaml }}
+{{- if .autoscaling.enabled }}
+
+[executor-groups.{{ .group }}]
+slots = {{ int .slots }}
+{{- range $key, $value := omit .labels "group" }}
+labels.{{ quote $key }} = {{ quote $value }}
+{{- end }}
+{{- range $key, $value := .offered }}
+resources.{{ quote $key }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+[security]
+{{- if .Values.security.insecure }}
+insecure = true
+{{- else }}
+ca-path = "/keys/ca.crt"
+ca-key-path = "/keys/ca.key"
+tokens = [
+  {{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
+  { name = "{{ $token.name }}", role = "{{ $token.role }}", file = "/keys/{{ $purpose }}" },
+  {{- end }}
+]
+{{- end }}
+{{- end }}
+
+{{/* (root, group) */}}
+{{- define "tiflow.executorToml" -}}
+{{- $group := index . 1 -}}
+data-dir = "/data"
+slots = {{ int $group.slots }}
+drain-timeout = "{{ sub (int $group.terminationGracePeriodSeconds) 10 }}s"
+{{- $passed := $group.passEnv }}
+{{- range $group.extraEnv }}{{ $passed = append $passed .name }}{{ end }}
+{{- range $group.envFrom }}{{ with .prefix }}{{ $passed = append $passed (printf "%s*" .) }}{{ end }}{{ end }}
+{{- if $group.offered.gpu }}{{ $passed = concat $passed (list "CUDA_*" "NVIDIA_*") }}{{ end }}
+{{- if and $passed (not (include "tiflow.configures" (list $group "pass-env"))) }}
+{{- /* the setting replaces its default, which is this list */}}
+{{- $default := "PATH HOME USER LOGNAME SHELL LANG LC_* TZ TMPDIR LD_LIBRARY_PATH PYTHON* VIRTUAL_ENV SSL_CERT_* TIFLOW_MASTER_ADDRS" }}
+pass-env = {{ concat (splitList " " $default) $passed | uniq | toJson }}
+{{- end }}
+{{ $group.config }}
+[security]
+{{- if (index . 0).Values.security.insecure }}
+insecure = true
+{{- else }}
+ca-path = "/keys/ca.crt"
+token-file = "/keys/token"
+{{- end }}
+{{- end }}
+
+{{- define "tiflow.ingressHosts" -}}
+{{- range .Values.ingress.hosts }}
+- {{ if kindIs "string" . }}{{ quote . }}{{ else }}{{ quote .host }}{{ end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,77 @@
+{{/*
+The enabled groups of executors, by name: the values of `executor` with those of the group merged over them, and
+  group, key (its place in the values), component, name (of its objects)
+*/}}
+{{- define "tiflow.groups" -}}
+{{- $groups := dict }}
+{{- $common := omit .Values.executor "enabled" }}
+{{- range $group, $own := merge (dict "default" .Values.executor) .Values.executorGroups }}
+{{- if dig "enabled" true $own }}
+{{- $isDefault := eq $group "default" }}
+{{- $values := mergeOverwrite (deepCopy $common) (deepCopy $own) }}
+{{- /* a component of its own, because the selectors of the default group must not match other groups */}}
+{{- $component := $isDefault | ternary "executor" (printf "executor-%s" $group) }}
+{{- $_ := mergeOverwrite $values (dict
+  "group" $group
+  "key" ($isDefault | ternary "executor" (printf "executorGroups.%s" $group))
+  "component" $component
+  "name" (printf "%s-%s" (include "tiflow.fullname" $) $component)) }}
+{{- if or (not $isDefault) (not (hasKey $values.labels "group")) }}{{ $_ := set $values.labels "group" $group }}{{ end }}
+{{- with $own.image }}
+{{- if or .repository .tag }}{{ $_ := set $values.image "digest" (.digest | default "") }}{{ end }}
+{{- end }}
+
+{{- $limits := ($values.resources).limits | default dict }}
+{{- $offered := dict }}
+{{- with get $limits "nvidia.com/gpu" }}{{ $_ := set $offered "gpu" (int .) }}{{ end }}
+{{- if $values.autoscaling.enabled }}
+{{- /* masters compute with these numbers while the group has no executor, so executors get the same ones */}}
+{{- with $limits.cpu }}
+{{- $cores := include "tiflow.quantity" . | float64 }}
+{{- $_ := set $offered "cpu" $cores }}
+{{- $_ := set $values "slots" ($values.slots | default (max 1 (floor $cores))) }}
+{{- end }}
+{{- with $limits.memory }}{{ $_ := set $offered "memory" (include "tiflow.quantity" . | float64 | printf "%.0fB") }}{{ end }}
+{{- $_ := set $values "terminationGracePeriodSeconds" (add $values.autoscaling.drainSeconds 10) }}
+{{- end }}
+{{- $_ := set $values "offered" (mergeOverwrite $offered $values.taskResources) }}
+{{- $_ := set $groups $group $values }}
+{{- end }}
+{{- end }}
+{{- toYaml $groups }}
+{{- end }}
+
+{{/* A quantity of Kubernetes, such as 500m or 4Gi, as a number. */}}
+{{- define "tiflow.quantity" -}}
+{{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[a-zA-Z]+$" (toString .) }}
+{{- if and $unit (not (hasKey $units $unit)) }}
+{{- fail (printf "resources.limits: %v has an unknown unit; use one of %s" . (keys $units | sortAlpha | join ", ")) }}
+{{- end }}
+{{- mulf (trimSuffix $unit (toString .)) (get $units $unit | default 1) }}
+{{- end }}
+
+{{/* (group, table): "true" if `config` of the group has this table. An option would replace all of it. */}}
+{{- define "tiflow.configures" -}}
+{{- if regexMatch (printf `(?m)^\s*(\[%[1]s\]|%[1]s\s*[=.])` (index . 1)) (index . 0).config }}true{{ end }}
+{{- end }}
+
+{{/* "true" if KEDA reads the metric of a group from the masters */}}
+{{- define "tiflow.kedaCallsMasters" -}}
+{{- $calls := "" }}
+{{- range include "tiflow.groups" . | fromYaml }}
+{{- with .autoscaling }}
+{{- if and .enabled (eq .kind "keda") (not .prometheus.serverAddress) }}{{ $calls = "true" }}{{ end }}
+{{- end }}
+{{- end }}
+{{- $calls }}
+{{- end }}
+
+{{/* The selector for the executors of all groups. */}}
+{{- define "tiflow.allExecutors" -}}
+{{- $components := list "executor" }}
+{{- range $group, $_ := .Values.executorGroups }}{{ $components = append $components (printf "executor-%s" $group) }}{{ end -}}
+matchLabels: {{- include "tiflow.selector" (list . "") | nindent 2 }}
+matchExpressions:
+  - {key: app.kubernetes.io/component, operator: In, values: {{ toJson $components }}}
+{{- end }}
