@@ -5,22 +5,36 @@ The containers get the same arguments, environment, user, capabilities, host nam
 
 import os
 import re
+import subprocess
+import sys
 from base64 import b64decode
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
 
 import yaml
 
-Object = dict[str, Any]
+from tests.deploy.api_server import Object, Objects, api_server
+from tests.deploy.tools import REPOSITORY, run
+
 Files = dict[str, tuple[str, int]]  #: text and mode, by path
 
 
 class Manifests:
     def __init__(self, text: str) -> None:
         documents = filter(None, yaml.load_all(text, yaml.CSafeLoader))
-        self.objects: dict[tuple[str, str], Object] = {
-            (one["kind"], one["metadata"]["name"]): one for one in documents
-        }
+        self.objects: Objects = {(one["kind"], one["metadata"]["name"]): one for one in documents}
+
+    def run_hook(self) -> subprocess.CompletedProcess[str]:
+        """Run the Job that adds the missing Secrets, with the rights of its Role, and remove the hook like helm."""
+        name = next(name for kind, name in self.objects if kind == "Role")
+        container, rules = self.pod("Job", name)["containers"][0], self.objects["Role", name]["rules"]
+        environment = {one["name"]: one["value"] for one in container["env"]} | self.secrets().get(name, {})
+        self.objects = {key: one for key, one in self.objects.items() if key[1] != name}
+        with TemporaryDirectory() as account, api_server(self.objects, Path(account), rules) as port:
+            Path(account, "token").write_text("token")
+            environment |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(port)}
+            environment |= {"ACCOUNT_DIR": account, "PYTHONPATH": str(REPOSITORY)}
+            return run(sys.executable, "-c", *container["args"], env=environment)
 
     def secrets(self) -> dict[str, dict[str, str]]:
         return {
@@ -31,6 +45,7 @@ class Manifests:
 
     def pod(self, kind: str, name: str) -> Object:
         spec: Object = self.objects[kind, name]["spec"]
+        spec = spec["jobTemplate"]["spec"] if kind == "CronJob" else spec
         return spec if kind == "Pod" else spec["template"]["spec"]
 
     def files(self, volume: Object) -> Files:
@@ -50,6 +65,7 @@ class Manifests:
 
     def to_compose(self, directory: Path) -> Object:
         """Create the volumes in `directory`, or update them. Pods that end have the profile `jobs`."""
+        self.run_hook().check_returncode()
         services = {}
         for (kind, name), one in self.objects.items():
             if kind == "StatefulSet":

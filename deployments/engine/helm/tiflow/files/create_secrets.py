@@ -1,6 +1,6 @@
 """Creates the missing Secrets of a release. It never changes a token, a password or the CA.
 
-$PLAN is JSON: `namespace`, `metadata` of new Secrets, `ca` (name of the Secret of the CA), `secrets` (names by purpose).
+$PLAN is JSON: `namespace`, `metadata` of new Secrets, `ca` (name of its Secret), `secrets` (names by purpose).
 """
 
 import json
@@ -59,7 +59,10 @@ def tiflow(*argv: str) -> str:
 def new_ca() -> Data:
     with TemporaryDirectory() as directory:
         tiflow("cert", "ca", directory)
-        return {"tls.crt": Path(directory, "ca.pem").read_text(), "tls.key": Path(directory, "ca-key.pem").read_text()}
+        return {
+            "tls.crt": Path(directory, "ca.pem").read_text(),
+            "tls.key": Path(directory, "ca-key.pem").read_text(),
+        }
 
 
 def new_certificate(ca: Data) -> Data:

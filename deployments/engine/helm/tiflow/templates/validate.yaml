@@ -79,8 +79,10 @@
 {{- $wanted := ternary "insecure" "tokens" .Values.security.insecure }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $masters }}
 {{- $running := "insecure" }}
+{{- $hasTls := eq (dig "readinessProbe" "httpGet" "scheme" "" (first .spec.template.spec.containers)) "HTTPS" }}
+{{- if $hasTls }}{{ $running = "old certificates" }}{{ end }}
 {{- range .spec.template.spec.volumes }}
-{{- $running = get (dict "keys" "tokens" "certs" "old certificates") .name | default $running }}
+{{- if and (eq .name "keys") .projected }}{{ $running = "tokens" }}{{ end }}
 {{- end }}
 {{- if ne $running $wanted }}
 {{- fail (printf "security changes from %q to %q, which needs a restart of all pods at once: run `kubectl delete statefulset --cascade=foreground -n %s %s`, which keeps the volumes, and upgrade again (docs/kubernetes.md)" $running $wanted $.Release.Namespace (join " " $statefulSets)) }}
