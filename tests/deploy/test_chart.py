@@ -33,6 +33,8 @@ VALUES = {
     "defaults": "",
     "laptop": f"{CHART}/values-laptop.yaml",
     "five masters, hard": "serverMaster.replicas=5,serverMaster.antiAffinity=hard,executor.antiAffinity=none",
+    "empty keys": "imagePullSecrets=null,serverMaster.config=null,executor.config=null,executor.labels=null,"
+    f"executor.tolerations=null,executor.podAnnotations=null,{GROUP}.resources.limits.memory=null",
     "own secrets": f"{SECRETS},metadata.mysql.existingSecret=db",
     "own database": "metadata.mysql.enabled=false,metadata.externalUrlSecret=db,security.caSecret=c",
     "only a group": f"fullnameOverride=flow,executor.enabled=false,{GROUP}.replicas=2,"

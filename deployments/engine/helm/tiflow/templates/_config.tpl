@@ -11,7 +11,7 @@ data-dir = "/data"
 {{- end }}
 {{- $hosts = toJson $hosts | trimAll "[]" }}
 {{- /* TOML allows a table only once, so the hosts go into that of the user if there is one */}}
-{{- $config := .Values.serverMaster.config }}
+{{- $config := .Values.serverMaster.config | default "" }}
 {{- $list := `(?m)^[^#\n]*allowed-hosts\s*=\s*\[` }}
 {{- $table := `(?m)^\s*\[http\].*$` }}
 {{- if regexMatch $list $config }}
@@ -57,7 +57,7 @@ tokens = [
 data-dir = "/data"
 slots = {{ int $group.slots }}
 drain-timeout = "{{ sub (int $group.terminationGracePeriodSeconds) 10 }}s"
-{{- $passed := $group.passEnv }}
+{{- $passed := $group.passEnv | default list }}
 {{- range $group.extraEnv }}{{ $passed = append $passed .name }}{{ end }}
 {{- range $group.envFrom }}{{ with .prefix }}{{ $passed = append $passed (printf "%s*" .) }}{{ end }}{{ end }}
 {{- if $group.offered.gpu }}{{ $passed = concat $passed (list "CUDA_*" "NVIDIA_*") }}{{ end }}

@@ -5,13 +5,15 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- define "tiflow.groups" -}}
 {{- $groups := dict }}
 {{- $common := omit .Values.executor "enabled" }}
-{{- range $group, $own := merge (dict "default" .Values.executor) .Values.executorGroups }}
+{{- range $group, $own := merge (dict "default" .Values.executor) (.Values.executorGroups | default dict) }}
 {{- if dig "enabled" true $own }}
 {{- $isDefault := eq $group "default" }}
 {{- $values := mergeOverwrite (deepCopy $common) (deepCopy $own) }}
 {{- /* a component of its own, because the selectors of the default group must not match other groups */}}
 {{- $component := $isDefault | ternary "executor" (printf "executor-%s" $group) }}
 {{- $_ := mergeOverwrite $values (dict
+  "labels" ($values.labels | default dict)
+  "config" ($values.config | default "")
   "group" $group
   "key" ($isDefault | ternary "executor" (printf "executorGroups.%s" $group))
   "component" $component
@@ -21,6 +23,10 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- if or .repository .tag }}{{ $_ := set $values.image "digest" (.digest | default "") }}{{ end }}
 {{- end }}
 
+{{- /* with null, a group removes a limit or a request of `executor` */}}
+{{- range $amounts := pick ($values.resources | default dict) "limits" "requests" }}
+{{- range $key, $amount := $amounts }}{{ if kindIs "invalid" $amount }}{{ $_ := unset $amounts $key }}{{ end }}{{ end }}
+{{- end }}
 {{- $limits := ($values.resources).limits | default dict }}
 {{- $offered := dict }}
 {{- with get $limits "nvidia.com/gpu" }}{{ $_ := set $offered "gpu" (int .) }}{{ end }}
@@ -34,7 +40,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- with $limits.memory }}{{ $_ := set $offered "memory" (include "tiflow.quantity" . | float64 | printf "%.0fB") }}{{ end }}
 {{- $_ := set $values "terminationGracePeriodSeconds" (add $values.autoscaling.drainSeconds 10) }}
 {{- end }}
-{{- $_ := set $values "offered" (mergeOverwrite $offered $values.taskResources) }}
+{{- $_ := set $values "offered" (mergeOverwrite $offered ($values.taskResources | default dict)) }}
 {{- $_ := set $groups $group $values }}
 {{- end }}
 {{- end }}

@@ -45,8 +45,8 @@ app.kubernetes.io/component: {{ . }}
 name: {{ . }}
 namespace: {{ $root.Release.Namespace | quote }}
 {{ end -}}
-labels: {{- mergeOverwrite $labels $root.Values.commonLabels (.labels | default dict) $selector | toYaml | nindent 2 }}
-{{- with mergeOverwrite dict $root.Values.commonAnnotations (.annotations | default dict) }}
+labels: {{- mergeOverwrite $labels ($root.Values.commonLabels | default dict) (.labels | default dict) $selector | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict ($root.Values.commonAnnotations | default dict) (.annotations | default dict) }}
 annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -75,7 +75,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 
 {{- /* the pod */}}
 {{- $pullSecrets := list }}
-{{- range concat (($all.global).imagePullSecrets | default list) $all.imagePullSecrets ($values.imagePullSecrets | default list) }}
+{{- range concat (($all.global).imagePullSecrets | default list) ($all.imagePullSecrets | default list) ($values.imagePullSecrets | default list) }}
 {{- $pullSecrets = append $pullSecrets (kindIs "string" . | ternary (dict "name" .) .) }}
 {{- end }}
 {{- $account := $values.serviceAccount | default dict }}
@@ -102,8 +102,8 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
   "dnsConfig" $values.dnsConfig }}
 {{- with $value }}{{ $_ := set $spec $key . }}{{ end }}
 {{- end }}
-{{- $labels := mergeOverwrite dict $all.podLabels ($values.podLabels | default dict) }}
-{{- $annotations := mergeOverwrite dict $all.podAnnotations ($values.podAnnotations | default dict) ($base.annotations | default dict) -}}
+{{- $labels := mergeOverwrite dict ($all.podLabels | default dict) ($values.podLabels | default dict) }}
+{{- $annotations := mergeOverwrite dict ($all.podAnnotations | default dict) ($values.podAnnotations | default dict) ($base.annotations | default dict) -}}
 metadata: {{- include "tiflow.metadata" (dict "root" $root "name" .podName "component" .component "labels" $labels "annotations" $annotations) | nindent 2 }}
 spec: {{- toYaml $spec | nindent 2 }}
 {{- end }}

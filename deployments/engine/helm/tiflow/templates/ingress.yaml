@@ -26,7 +26,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata: {{- include "tiflow.metadata" (dict "root" $ "name" $masters "labels" .labels "annotations" (mergeOverwrite $annotations .annotations)) | nindent 2 }}
+metadata: {{- include "tiflow.metadata" (dict "root" $ "name" $masters "labels" .labels "annotations" (mergeOverwrite $annotations (.annotations | default dict))) | nindent 2 }}
 spec:
   {{- with .className }}
   ingressClassName: {{ quote . }}

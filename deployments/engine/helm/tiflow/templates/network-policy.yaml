@@ -3,8 +3,8 @@
 {{- range list "" "server-master" "mysql" "chaos-test-case" }}
 {{- $_ := set $select . (dict "matchLabels" (include "tiflow.selector" (list $ .) | fromYaml)) }}
 {{- end }}
-{{- $clients := prepend .Values.networkPolicy.clients (dict "podSelector" (get $select "")) }}
-{{- $httpClients := .Values.networkPolicy.httpClients }}
+{{- $clients := prepend (.Values.networkPolicy.clients | default list) (dict "podSelector" (get $select "")) }}
+{{- $httpClients := .Values.networkPolicy.httpClients | default list }}
 {{- if include "tiflow.kedaCallsMasters" . }}
 {{- $keda := dict "kubernetes.io/metadata.name" .Values.networkPolicy.kedaNamespace }}
 {{- $httpClients = append $httpClients (dict "namespaceSelector" (dict "matchLabels" $keda)) }}

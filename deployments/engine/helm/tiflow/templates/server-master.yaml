@@ -13,8 +13,8 @@ spec:
     - {name: http, port: 10250, targetPort: http, protocol: TCP}
 ---
 {{- $service := .Values.service }}
-{{- $labels := merge (dict "tiflow.io/metrics" "true") $service.labels }}
-{{- $annotations := mergeOverwrite (include "tiflow.ingressServiceAnnotations" . | fromYaml) $service.annotations }}
+{{- $labels := merge (dict "tiflow.io/metrics" "true") ($service.labels | default dict) }}
+{{- $annotations := mergeOverwrite (include "tiflow.ingressServiceAnnotations" . | fromYaml) ($service.annotations | default dict) }}
 # Address for clients: any master that is ready.
 apiVersion: v1
 kind: Service
@@ -32,7 +32,7 @@ spec:
       # meshes and gateways would otherwise conclude from the name that the port has no TLS
       appProtocol: {{ eq $name "http" | ternary "https" "tls" }}
       {{- end }}
-      {{- with get $service.nodePorts $name }}
+      {{- with get ($service.nodePorts | default dict) $name }}
       nodePort: {{ . }}
       {{- end }}
     {{- end }}

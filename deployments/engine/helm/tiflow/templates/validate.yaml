@@ -36,7 +36,7 @@
 {{- if and .Values.service.nodePorts (eq .Values.service.type "ClusterIP") }}
 {{- fail "service.nodePorts: needs service.type = NodePort or LoadBalancer, got ClusterIP" }}
 {{- end }}
-{{- if hasKey .Values.executorGroups "default" }}
+{{- if hasKey (.Values.executorGroups | default dict) "default" }}
 {{- fail "executorGroups.default: this name is taken; set the values of the default group in executor" }}
 {{- end }}
 
@@ -44,7 +44,7 @@
 {{- $statefulSets := list $masters }}
 {{- range include "tiflow.groups" . | fromYaml }}
 {{- $statefulSets = append $statefulSets .name }}
-{{- $own := dig .group dict $.Values.executorGroups }}
+{{- $own := dig .group dict ($.Values.executorGroups | default dict) }}
 {{- $label := dig "labels" "group" .labels.group $own | toString }}
 {{- if and (ne $label .group) (or $own .autoscaling.enabled) }}
 {{- fail (printf "%s.labels.group = %s: this label is the name of the group; use another key" .key $label) }}
