@@ -4,6 +4,8 @@ import signal
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.work import marks
 from tests.metrics import samples
@@ -61,3 +63,36 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
         if name != follower:
             cluster.kill(name)
     eventually(lambda: wanted(cluster, follower) is None)  # and not 0, which would stop busy executors
+
+
+SHORT_HANDOVER = "from tiflow.exec import main; main.HANDOVER_S_MAX = 0.01"
+
+
+@pytest.mark.parametrize("lease_expires", [False, True])
+def test_a_draining_executor_waits_for_a_leader_to_report_its_last_task(new_cluster, tmp_path: Path, lease_expires):
+    cluster = new_cluster(
+        masters=1,
+        executors=1,
+        slots=2,
+        master_config={"keepalive-ttl": "5s" if lease_expires else "60s", "keepalive-stretch-max": "0s"},
+        executor_config={"drain-timeout": "1h"},
+        patches={"e1": SHORT_HANDOVER},
+    )
+    client, gate, log = cluster.client(), tmp_path / "gate", tmp_path / "log"
+    job = client.run_command(
+        ["sh", "-c", f"echo start >>{log}; until [ -e {gate} ]; do sleep 0.02; done; echo end >>{log}"]
+    )
+    if lease_expires:  # only a running task makes an executor give up its lease
+        other = client.run_command(["sleep", "600"])
+        eventually(lambda: client.tasks(other.id)[0].state == "running")
+    eventually(log.exists)
+    cluster.signal("e1", signal.SIGTERM)
+    eventually(lambda: "executor_draining" in cluster.log("e1"))
+
+    cluster.kill("m1")
+    gate.touch()
+    eventually(lambda: "end" in log.read_text() and (not lease_expires or "lease_lost" in cluster.log("e1")))
+    cluster.restart("m1")
+
+    assert cluster.wait("e1") == 0
+    assert job.wait(timeout_s=10).state == "Finished"

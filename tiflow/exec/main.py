@@ -50,7 +50,8 @@ FILES_PER_SLOT = (
 FILES_PER_BLOCKED = 5  #: files of a task that waits for other jobs: one worker process or command
 OTHER_FILES = 100  #: connections, and results and logs that are read
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
-HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports at a shutdown
+HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
+LEADER_WAIT_S_MAX = 300.0  #: the same before `drain-timeout`; the masters may be gone for good
 
 log = structlog.get_logger()
 
@@ -286,7 +287,7 @@ async def _serve(
                 each.cancel()
             await runner.close()
             await channels.close()
-        if not agent.outbox:
+        if not session.has_reports:
             journal.remove()
     log.info("executor_stopped", name=executor.name)
 
@@ -308,11 +309,12 @@ async def _drain(runner: "Runner", session: "Session", connected: "asyncio.Task[
     from tiflow.exec.runner import now
 
     log.info("executor_draining", running=runner.agent.busy_slots)
+    deadline_s = now() + timeout_s
     runner.do(runner.agent.drain(now()))
     await _until_idle(runner, timeout_s)
     runner.do(runner.agent.release(now()))
     await _until_idle(runner, HANDOVER_S_MAX)
-    if not await session.drained(HANDOVER_S_MAX):
+    if not await session.drained(max(HANDOVER_S_MAX, min(deadline_s - now(), LEADER_WAIT_S_MAX))):
         log.warning("executor_reports_lost", reason="no leader committed them in time; these tasks run again")
     await session.close()
     with contextlib.suppress(TimeoutError):

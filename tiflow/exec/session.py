@@ -201,9 +201,15 @@ class Session:
         """Wait until all reports are committed. Return False if that takes longer than `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._agent.outbox:  # noqa: ASYNC110  once, at the end
+                while self.has_reports:  # noqa: ASYNC110  once, at the end
                     await asyncio.sleep(0.005)
-        return not self._agent.outbox
+        return not self.has_reports
+
+    @property
+    def has_reports(self) -> bool:
+        """Whether reports may be uncommitted. When the lease expires, they move from the outbox to the journal."""
+        hello, batches = self._old_journal
+        return bool(self._agent.outbox or self._agent.lapsed or (hello is not None and batches))
 
     def _lease_left_s(self) -> float:
         return max(0.0, self._agent.lease_until - now())

@@ -271,7 +271,8 @@ class Leader:
         executor = self._machine.state.executors.get(command.uid)
         await self._proposer.propose_internal(command)
         self._leases.forget(command.uid, command.incarnation)
-        log.warning("executor_expired", executor=executor.name if executor else command.uid, reason=command.reason)
+        write = log.info if command.goodbye else log.warning
+        write("executor_expired", executor=executor.name if executor else command.uid, reason=command.reason)
         session = self.sessions.get(command.uid)
         # the session may belong to a newer incarnation
         if session is not None and session.incarnation == command.incarnation:

@@ -7,12 +7,13 @@ needs only the sum of the shares of its running tasks: the surplus executors dra
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from itertools import chain
 from math import ceil
 from typing import NamedTuple, TypeAlias
 
 from tiflow.sched.candidates import kind_of
-from tiflow.sched.model import Job
+from tiflow.sched.model import Executor, Job
 from tiflow.sched.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
 from tiflow.sched.state import State
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
@@ -42,11 +43,11 @@ class _Tally:
         self.shares: dict[str, float] = {}  #: of the running tasks, by executor uid
         self.can_shrink = True
 
-    def wanted(self, drained: Iterable[str]) -> int:
-        """`drained`: uids of executors that get no tasks, although the autoscaler counts them."""
+    def wanted(self, unusable: Iterable[str]) -> int:
+        """`unusable`: uids of executors that get no tasks, although the autoscaler counts them."""
         if not (self.shares or self.waiting):
             return 0
-        shares = self.shares | dict.fromkeys(drained, 1.0)
+        shares = self.shares | dict.fromkeys(unusable, 1.0)
         if self.waiting or not self.can_shrink:
             return len(shares) + max(_round_up(self.waiting_share), self.apart)
         return _round_up(sum(min(share, 1.0) for share in shares.values()))
@@ -64,8 +65,10 @@ class Demands:
         self._counted: Counter[str] = Counter()  #: waiting tasks by project
 
     def jobs(self) -> list[int]:
-        """Return the uids of the jobs with waiting or running tasks."""
-        return list(self._state.waiting.keys() | self._state.of_job.keys())
+        """Return the uids of the jobs with waiting or running tasks, in the order in which they use up quotas."""
+        state = self._state
+        queues = (queue for _, projects in sorted(state.queues.items(), reverse=True) for queue in projects.values())
+        return [*chain.from_iterable(queues), *(state.of_job.keys() - state.waiting.keys())]
 
     def add(self, uid: int) -> None:
         """Count a job. O(its placements + its groups with waiting tasks)."""
@@ -73,8 +76,8 @@ class Demands:
             self._add_running(job)
             self._add_waiting(job)
 
-    def loads(self) -> dict[str, GroupLoad]:
-        """Return the result by name of the group. O(executors + schedules that are due soon)."""
+    def loads(self, unhealthy: Container[str] = ()) -> dict[str, GroupLoad]:
+        """Return the result by name of the group. `unhealthy`: uids of executors. O(executors + schedules)."""
         state = self._state
         members: dict[str | None, list[str]] = {}
         for uid in state.names.values():
@@ -83,7 +86,7 @@ class Demands:
         for name, tally in self._tallies.items():
             executors = [state.executors[uid] for uid in members.get(name, ())]
             used = sum(min(state.active(one.uid), one.slots) for one in executors)
-            wanted = tally.wanted(one.uid for one in executors if one.name in state.drains)
+            wanted = tally.wanted(one.uid for one in executors if one.name in state.drains or one.uid in unhealthy)
             loads[name] = GroupLoad(len(executors), used, tally.waiting, max(wanted, int(tally in listing)))
         return loads
 
@@ -97,14 +100,14 @@ class Demands:
     def _add_running(self, job: Job) -> None:
         state = self._state
         for placement in state.placements_of(job.uid):
-            tally = self._tallies.get(state.executors[placement.executor].labels.get(GROUP_LABEL, ""))
-            if tally is None:
+            executor = state.executors[placement.executor]
+            if (tally := self._tallies.get(executor.labels.get(GROUP_LABEL, ""))) is None:
                 continue
             spec = state.spec_of(state.groups[job.uid, placement.group])
-            fit = max(1, min(_fit(tally.group, spec), spec.placement.max_per_executor or UNLIMITED))
+            fit = max(1, min(_fit(executor, spec), spec.placement.max_per_executor or UNLIMITED))
             share = tally.shares.get(placement.executor, 0.0)
             tally.shares[placement.executor] = share + placement.left.bit_count() / fit
-            if job.spec.framework and fit < tally.group.slots:
+            if job.spec.framework and fit < executor.slots:
                 # A drain moves this worker at once. It might fit nowhere, and the group would grow again.
                 tally.can_shrink = False
 
@@ -140,9 +143,9 @@ class Demands:
         return self._chosen[key]
 
 
-def _fit(group: ExecutorGroup, spec: GroupSpec) -> int:
+def _fit(executor: Executor | ExecutorGroup, spec: GroupSpec) -> int:
     """Return how many such tasks the slots and resources of an executor allow."""
-    return min([group.slots, *(capacity_of(group, name) // need for name, need in spec.resources.items())])
+    return min([executor.slots, *(capacity_of(executor, name) // need for name, need in spec.resources.items())])
 
 
 def _is_unknown(group: ExecutorGroup, selector: Selector) -> bool:

@@ -27,11 +27,11 @@ GROUPS = parse_executor_groups(
 )
 
 
-def loads(cluster: Cluster) -> dict[str, GroupLoad]:
+def loads(cluster: Cluster, *unhealthy: str) -> dict[str, GroupLoad]:
     demands = Demands(cluster.state, GROUPS, cluster.now_ms)
     for uid in demands.jobs():
         demands.add(uid)
-    return demands.loads()
+    return demands.loads(unhealthy)
 
 
 def wanted(cluster: Cluster) -> dict[str, int]:
@@ -81,6 +81,8 @@ def test_tasks_that_more_executors_would_not_help_do_not_count():
     cluster.submit("b", count=100)
     cluster.apply(SetProject("default", slots_max=8))
     assert loads(cluster)["cpu"] == GroupLoad(executors=1, used_slots=0, waiting_slots=8, wanted_executors=2)
+    cluster.submit("urgent", count=8, priority=90, resources={"gpu": 1})
+    assert wanted(cluster) == {"gpu": 4}
 
 
 def test_a_group_grows_if_its_free_slots_are_of_no_use_and_shrinks_if_nothing_waits():
@@ -95,6 +97,17 @@ def test_a_group_grows_if_its_free_slots_are_of_no_use_and_shrinks_if_nothing_wa
 
     cluster.apply(DrainExecutor(start(cluster, "cpu", 3).name))
     assert wanted(cluster) == {"cpu": 5}
+    assert loads(cluster, start(cluster, "cpu", 4).uid)["cpu"].wanted_executors == 6
+
+
+def test_running_tasks_are_measured_by_their_executors_and_not_by_the_settings():
+    cluster = Cluster()
+    job = cluster.submit(count=2, resources={"memory": 1 << 30})
+    for index in range(2):
+        executor = cluster.register(f"e{index}", slots=4, labels={"group": "cpu"}, capacity={"memory": 1 << 30})
+        cluster.place(job, executor, index, index + 1)
+
+    assert wanted(cluster) == {"cpu": 2}
 
 
 def test_an_executor_starts_before_a_schedule_must_list_its_items():

@@ -86,11 +86,14 @@ def count_executors(state: State, sessions: Mapping[str, Session]) -> tuple[dict
     return executors, slots
 
 
-async def write_executor_groups(page: Page, state: State, groups: Sequence[ExecutorGroup], wall_ms: int) -> None:
+async def write_executor_groups(
+    page: Page, state: State, sessions: Mapping[str, Session], groups: Sequence[ExecutorGroup], wall_ms: int
+) -> None:
+    """`sessions` is empty on followers, which therefore take all executors to be healthy."""
     demands = Demands(state, groups, wall_ms)
     async for uid in in_slices(demands.jobs()):
         demands.add(uid)
-    loads = demands.loads()
+    loads = demands.loads({uid for uid, session in sessions.items() if session.unhealthy})
     for field, text in (
         ("executors", "Executors that are alive"),
         ("used_slots", "Slots with a task"),

@@ -138,7 +138,8 @@ class Monitoring:
         self._process.write(page)
         # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
-            await gauges.write_executor_groups(page, state, self._executor_groups, self._clocks.now_ms())
+            sessions = leader.sessions if leader is not None else {}
+            await gauges.write_executor_groups(page, state, sessions, self._executor_groups, self._clocks.now_ms())
         return str(page)
 
     def _write_clocks(self, page: Page, leader: Leader | None) -> None:
