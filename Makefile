@@ -119,6 +119,11 @@ deploy_test: dev-setup  ## Test the image and the docker-compose clusters on a r
 	scripts/deploy-tools.sh
 	$(PY) -m tests.deploy.live $(DEPLOY_ARGS)
 
+.PHONY: k8s_test
+k8s_test: dev-setup  ## Test the helm chart on a real Kubernetes with one node (takes minutes); K8S_ARGS=--help
+	scripts/deploy-tools.sh
+	$(PY) -m tests.k8s.live $(K8S_ARGS)
+
 ##@ Measure
 
 .PHONY: bench

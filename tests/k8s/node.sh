@@ -57,6 +57,13 @@ enter_cgroups() {
     done
 }
 
+remove_cgroups() {
+    local group
+    while read -r group; do
+        [ ! -d "$group" ] || find "$group" -type d -delete || return 1
+    done <"$dir/cgroups"
+}
+
 # Keeps Kubernetes from changing the files and the kernel settings of the machine.
 isolate() {
     local one setting mounts
@@ -154,6 +161,7 @@ up)
     [ ! -e "$dir" ] || fail "DIR = $dir: must not exist; \`node.sh down $dir\` removes an old cluster"
     [ -e /sys/fs/cgroup/memory/tasks ] || fail "this machine has no control groups of version 1"
     mkdir -p "$dir/lib" "$dir/log"
+    touch "$dir/cgroups"
     "$script" unshare "$dir" "$(readlink -f "$1")" </dev/null >"$dir/log/node.log" 2>&1 &
     echo $! >"$dir/pid"
     until [ -e "$dir/ready" ]; do
@@ -174,10 +182,7 @@ down)
     [ -e "$dir/pid" ] || fail "DIR = $dir: is not the directory of a cluster"
     if running; then kill -KILL "$(first_process)"; fi
     while running; do sleep 0.1; done
-    if [ -e "$dir/cgroups" ]; then
-        # a restart of the machine has already removed them
-        xargs -I{} find {} -depth -type d -delete <"$dir/cgroups" 2>/dev/null || true
-    fi
+    await "the control groups to be empty" remove_cgroups
     rm -rf "$dir"
     ;;
 *) fail "unknown command $verb: use up, in or down" ;;

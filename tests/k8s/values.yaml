@@ -1,0 +1,9 @@
+# The default values, except that all pods fit on a node with two cores.
+serverMaster:
+  resources: {requests: {cpu: 100m}}
+executor:
+  slots: 2
+  resources: {requests: {cpu: 100m}}
+metadata:
+  mysql:
+    resources: {requests: {cpu: 100m}}
