@@ -188,7 +188,7 @@ def _remove_leftovers() -> None:
     for directory in DIRECTORY.glob(f"{PREFIX}*"):
         with suppress(OSError, ValueError):
             owner = int((directory / PID_FILE).read_text())
-            if "tests.deploy.live" in Path(f"/proc/{owner}/cmdline").read_text():
+            if "tests." in Path(f"/proc/{owner}/cmdline").read_text():
                 continue  # the test is still running
         log(f"removing {directory}, which an earlier test has left")
         _stop_private_engine(directory)

@@ -25,7 +25,9 @@ def start_witness(release: Release) -> None:
     options = (f"--image={master['containers'][0]['image']}", f"--overrides={overrides}", "--port=8000", "--expose")
     release.kubectl("run", WITNESS, *options, "--command", "--", "python3", "-m", "http.server", "--directory=/tmp")
     release.kubectl("wait", "--for=condition=Ready", f"pod/{WITNESS}", TIMEOUT)
-    until("the Service of the witness", lambda: release.kubectl("exec", WITNESS, "--", "curl", "-s", f"{WITNESS}:8000"))
+    until(
+        "the Service of the witness", lambda: release.kubectl("exec", WITNESS, "--", "curl", "-s", f"{WITNESS}:8000")
+    )
 
 
 class Job:
@@ -35,16 +37,19 @@ class Job:
         """`while_held`: shell commands, in which `released` succeeds after `finish`. `settings`: TOML of the job."""
         self._release, self._id, self._count = release, id, count
         url = f"{WITNESS}:8000/{id}"
-        script = (
-            f"released() (curl -sf {url}); curl -s '{url}?start={{index}}'; {while_held}; curl -s '{url}?end={{index}}'"
-        )
+        start, end = (f"curl -s '{url}?{kind}={{index}}'" for kind in ("start", "end"))
+        script = f"released() (curl -sf {url}); {start}; {while_held}; {end}"
         # with more than one attempt, an interrupted task would run again
-        job = f'id = "{id}"\ntype = "command"\nargv = {json.dumps(["sh", "-c", script])}\ncount = {count}\nattempts = 3'
+        job = (
+            f'id = "{id}"\ntype = "command"\nargv = {json.dumps(["sh", "-c", script])}\ncount = {count}\nattempts = 3'
+        )
         release.tiflow("job", "submit", "/dev/stdin", input=f"{job}\n{settings}")
 
     def marks(self, kind: str) -> Counter[int]:
         """Return how often each task has reported its `start` or its `end`."""
-        return Counter(map(int, re.findall(rf"GET /{self._id}\?{kind}=(\d+) ", self._release.kubectl("logs", WITNESS))))
+        return Counter(
+            map(int, re.findall(rf"GET /{self._id}\?{kind}=(\d+) ", self._release.kubectl("logs", WITNESS)))
+        )
 
     def wait_for_starts(self, count: int) -> None:
         until(f"{count} started tasks of job {self._id}", lambda: len(self.marks("start")) >= count, WAIT_S)

@@ -110,7 +110,9 @@ def validate_all_options(release: Release) -> None:
     objects = [one for one in yaml.safe_load_all(rendered) if one]
     versions = release.kubectl("api-versions").split()
     known = [one for one in objects if one["apiVersion"] in versions]
-    release.kubectl("create", "--dry-run=server", "--validate=strict", "--filename=-", input=yaml.safe_dump_all(known))
+    release.kubectl(
+        "create", "--dry-run=server", "--validate=strict", "--filename=-", input=yaml.safe_dump_all(known)
+    )
     unknown = sorted({one["kind"] for one in objects if one not in known})
     log(f"the API server accepts {len(known)} objects; skipped, because it lacks their CRDs: {unknown}")
 
