@@ -15,7 +15,7 @@ from tests.deploy.pods import until
 from tests.k8s.release import MASTERS, TIMEOUT, WAIT_S, Release
 
 WITNESS: Final = "witness"  #: name of the pod and of its Service
-LOAD_TASKS: Final = 400
+LOAD_TASKS: Final = 600
 
 
 def start_witness(release: Release) -> None:
