@@ -39,7 +39,8 @@ VALUES = {
     "own database": "metadata.mysql.enabled=false,metadata.externalUrlSecret=db,security.caSecret=c",
     "only a group": f"fullnameOverride=flow,executor.enabled=false,{GROUP}.replicas=2,"
     "ingress.enabled=true,ingress.controller=traefik,ingress.hosts={flow.example.org}",
-    "insecure": f"security.insecure=true,chaosTestCase.enabled=true,serviceMonitor.enabled=true,{SCALED}",
+    "insecure": f"security.insecure=true,chaosTestCase.enabled=true,serviceMonitor.enabled=true,{SCALED},"
+    "results.acceptReruns=true",
     "everything": str(Path(__file__).with_name("values-everything.yaml")),
 }
 INVALID = {
@@ -61,6 +62,8 @@ INVALID = {
     "executorGroups.default.replicas=1": "set the values of the default group in executor",
     "executor.autoscaling.enabled=true": "set executor.slots or executor.resources.limits.cpu",
     f"{SCALED},executor.autoscaling.kind=hpa,executor.autoscaling.minReplicas=0": "only KEDA scales to zero",
+    SCALED: "tasks would run twice",
+    "results.store=file:///r,executor.config=[results]": "remove [results] from",
     "ingress.enabled=true": "ingress.hosts is empty",
     f"fullnameOverride={'x' * 27}": "set a shorter fullnameOverride",
     "secretsJob=null": "use --reset-then-reuse-values",
@@ -353,13 +356,15 @@ def test_the_default_group_can_be_switched_off(rendered: dict[tuple[str, str], O
 
 
 def test_masters_know_what_executors_of_autoscaled_groups_offer(installed: Manifests, tmp_path: Path):
-    groups = parse_executor_groups(master_settings(installed, tmp_path).executor_groups)
+    masters = master_settings(installed, tmp_path)
+    groups = parse_executor_groups(masters.executor_groups)
 
     assert [group.name for group in groups] == ["gpu", "hpa", "prometheus"]
     for group in groups:
         name = f"test-executor-{group.name}"
         config, spec = executor_settings(installed, name, tmp_path), installed.objects["StatefulSet", name]["spec"]
         assert (group.slots, group.labels, group.capacity) == (config.slots, config.labels, config.capacity)
+        assert config.results.store == masters.results.store == "file:///results"
         assert "replicas" not in spec
         assert config.drain_timeout_s == spec["template"]["spec"]["terminationGracePeriodSeconds"] - 10 == 86_400
 

@@ -92,3 +92,4 @@ extraObjects:
   - {apiVersion: v1, kind: ConfigMap, metadata: {name: "{{ .Release.Name }}-extra"}}
   - |
     {apiVersion: v1, kind: ConfigMap, metadata: {name: app}}
+results: {store: "file:///results"}

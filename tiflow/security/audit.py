@@ -25,7 +25,7 @@ class AuditLine(Struct, frozen=True):
     method: str  #: gRPC method or HTTP route; `*`: several
     object: str  #: id of the job, or name of the schedule, token, secret and so on
     project: str  #: of that object
-    outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN: it may have taken effect
+    outcome: str  #: name of a gRPC status, such as OK or PERMISSION_DENIED; UNKNOWN if it may have taken effect
     revision: int  #: of the replicated state afterwards
     count: int  #: number of equal calls for which the line stands
     previous: str  #: SHA-256 of the line before it, without its newline

@@ -175,6 +175,13 @@ executorGroups: {}
   #   resources: {limits: {nvidia.com/gpu: 1}}
   #   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
+# Results of more than 256 bytes. Without a store, they are on the volume of their executor.
+results:
+  # file:///results, with a volume in extraVolumes that all executors share; or s3://…, with an image that has s3fs
+  store: ""
+  # true: allow autoscaling without a store. A task runs again if its result is read after its executor was removed.
+  acceptReruns: false
+
 # The Service RELEASE-server-master-api. Also: clusterIP, externalTrafficPolicy, ipFamilies, ipFamilyPolicy,
 # loadBalancerClass, loadBalancerIP, loadBalancerSourceRanges, sessionAffinity.
 service:

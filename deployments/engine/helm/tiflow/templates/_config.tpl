@@ -36,6 +36,7 @@ resources.{{ quote $key }} = {{ toJson $value }}
 {{- end }}
 {{- end }}
 {{- end }}
+{{- include "tiflow.resultsToml" . }}
 
 [security]
 {{- if .Values.security.insecure }}
@@ -67,12 +68,20 @@ drain-timeout = "{{ sub (int $group.terminationGracePeriodSeconds) 10 }}s"
 pass-env = {{ concat (splitList " " $default) $passed | uniq | toJson }}
 {{- end }}
 {{ $group.config }}
+{{- include "tiflow.resultsToml" (index . 0) }}
 [security]
 {{- if (index . 0).Values.security.insecure }}
 insecure = true
 {{- else }}
 ca-path = "/keys/ca.crt"
 token-file = "/keys/token"
+{{- end }}
+{{- end }}
+
+{{- define "tiflow.resultsToml" -}}
+{{- with .Values.results.store }}
+[results]
+store = {{ toJson . }}
 {{- end }}
 {{- end }}
 

@@ -59,7 +59,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 
 {{/* (group, table): "true" if `config` of the group has this table. An option would replace all of it. */}}
 {{- define "tiflow.configures" -}}
-{{- if regexMatch (printf `(?m)^\s*(\[%[1]s\]|%[1]s\s*[=.])` (index . 1)) (index . 0).config }}true{{ end }}
+{{- if regexMatch (printf `(?m)^\s*(\[%[1]s\]|%[1]s\s*[=.])` (index . 1)) ((index . 0).config | default "") }}true{{ end }}
 {{- end }}
 
 {{/* "true" if KEDA reads the metric of a group from the masters */}}

@@ -55,6 +55,9 @@
 {{- if and (include "tiflow.configures" (list . "resources")) (or .taskResources .autoscaling.enabled) }}
 {{- fail (printf "%s.config: [resources] does not work with taskResources or autoscaling; move it to %[1]s.taskResources" .key) }}
 {{- end }}
+{{- if and $.Values.results.store (or (include "tiflow.configures" (list . "results")) (include "tiflow.configures" (list $.Values.serverMaster "results"))) }}
+{{- fail (printf "results.store = %s: sets the store of all pods; remove [results] from serverMaster.config and %s.config" $.Values.results.store .key) }}
+{{- end }}
 {{- if .autoscaling.enabled }}
 {{- if not .slots }}
 {{- fail (printf "%s.slots = 0: autoscaling must know the size of an executor; set %[1]s.slots or %[1]s.resources.limits.cpu" .key) }}
@@ -64,6 +67,9 @@
 {{- end }}
 {{- if gt (int .autoscaling.minReplicas) (int .autoscaling.maxReplicas) }}
 {{- fail (printf "%s.autoscaling.minReplicas = %v: must be at most maxReplicas, which is %v" .key .autoscaling.minReplicas .autoscaling.maxReplicas) }}
+{{- end }}
+{{- if not (or $.Values.results.store $.Values.results.acceptReruns) }}
+{{- fail (printf "%s.autoscaling: tasks would run twice if their large results leave with an executor; set results.store, or results.acceptReruns = true (docs/autoscaling.md)" .key) }}
 {{- end }}
 {{- end }}
 {{- end }}
