@@ -80,7 +80,8 @@ serverMaster:
   extraVolumeMounts: []
   initContainers: []
   sidecars: []
-  lifecycle: {}
+  # The Service still sends requests to a pod for a moment after its deletion.
+  lifecycle: {preStop: {exec: {command: [sleep, "3"]}}}
   terminationGracePeriodSeconds: 30
   podLabels: {}
   podAnnotations: {}
