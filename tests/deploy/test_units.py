@@ -16,7 +16,7 @@ UNITS = sorted((ENGINE / "systemd").glob("*.service"))
 def test_systemd_accepts_each_unit(unit: Path, tmp_path: Path):
     # `verify` checks that the program exists, but it is not installed here
     copy = tmp_path / unit.name
-    copy.write_text(unit.read_text().replace("/opt/tiflow/bin/tiflow", "/bin/true"))
+    copy.write_text(unit.read_text().replace("/opt/tiflow/current/bin/tiflow", "/bin/true"))
     done = run("systemd-analyze", "verify", str(copy))
     messages = [line for line in (done.stdout + done.stderr).splitlines() if str(copy) in line or unit.name in line]
     assert not messages

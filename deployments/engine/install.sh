@@ -1,0 +1,298 @@
+#!/usr/bin/env bash
+# Installs each version of tiflow into its own directory, and switches between them. See `install.sh --help`.
+#
+#   PREFIX/versions/VERSION   a virtual environment; it is complete if it has the file .installed
+#   PREFIX/current            link to the version that new processes use
+#   PREFIX/previous           link to the version that `rollback` returns to
+set -euo pipefail
+shopt -s nullglob
+umask 022 # masters, executors and tasks have different users
+
+SELF=$(readlink -f "${BASH_SOURCE[0]}")
+HERE=$(dirname "$SELF")
+PREFIX=/opt/tiflow PYTHON=python3 RESTART=
+# Each version has a copy of this script, which manages the installation that it is part of.
+[ ! -e "$HERE/.installed" ] || PREFIX=$(dirname "$(dirname "$HERE")")
+
+usage() {
+    cat <<USAGE
+Usage: install.sh [OPTION...] [COMMAND]
+
+  (no command)      install the release in wheels/ beside this script, without a network, and make it current
+  WHEEL             install this file and make it current; download the dependencies in requirements.lock, which must
+                    be in the directory of the wheel or in its parent
+  rollback          make the previous version current
+  use VERSION       make an installed version current
+  list              list the installed versions, and the processes that run them
+  remove VERSION    remove a version that is not current and not running
+  prune             remove all versions that are not current, previous or running
+
+  --prefix DIR      directory of the installation (default: $PREFIX)
+  --python PROGRAM  Python 3.11 or newer for a new version (default: python3)
+  --restart         then restart the services tiflow-master and tiflow-executor if they run another version
+
+Running processes keep their version until they are restarted.
+The packages in PREFIX/extra-requirements.txt, if it exists, are installed with each new version.
+USAGE
+}
+
+fail() {
+    echo "install.sh: $*" >&2
+    exit 1
+}
+
+# Prints the version that the link $1 (current or previous) points at, or nothing.
+linked() {
+    basename "$(readlink "$PREFIX/$1")"
+}
+
+# Points the link $1 at the version $2. The rename is atomic, so the link is never missing.
+link() {
+    ln -sfn "versions/$2" "$PREFIX/.link"
+    mv -T "$PREFIX/.link" "$PREFIX/$1"
+    sync "$PREFIX"
+}
+
+# Prints all versions that have a directory, oldest first.
+versions() {
+    local directory
+    for directory in "$PREFIX"/versions/*/; do basename "$directory"; done | sort -V
+}
+
+is_complete() {
+    [ -e "$PREFIX/versions/$1/.installed" ]
+}
+
+# Prints the ids of the processes that were started from the version $1, or have loaded one of its libraries.
+processes() {
+    local directory=$PREFIX/versions/$1
+    local files=(/proc/[0-9]*/{cmdline,maps}) # listed first, so that grep does not find itself
+    { printf '%s\0' "${files[@]}" | xargs -0 grep -lsF -e "$directory/bin/" -e "$directory/lib/" || true; } |
+        cut -d / -f 3 | sort -nu | paste -sd ' '
+}
+
+need_installation() {
+    [ -d "$PREFIX/versions" ] || fail "tiflow is not installed in $PREFIX; name another directory with --prefix"
+}
+
+need_version() {
+    grep -qxF -e "$1" <<<"$(versions)" ||
+        fail "version $1 is not installed in $PREFIX; installed: $(versions | paste -sd ' ')"
+}
+
+# Only the owner can open the lock file, so other users cannot block an upgrade.
+lock() {
+    (umask 077 && : >>"$PREFIX/.lock") 2>/dev/null ||
+        fail "cannot write to $PREFIX; run this as root, or name another directory with --prefix"
+    exec 9>>"$PREFIX/.lock"
+    flock --nonblock 9 || fail "another install.sh is changing $PREFIX; try again when it has ended"
+}
+
+check_python() {
+    command -v "$PYTHON" >/dev/null ||
+        fail "$PYTHON is not installed; install Python 3.11 or newer (apt-get install python3-venv), or name it with --python"
+    "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
+        fail "$PYTHON is $("$PYTHON" -V 2>&1), but tiflow needs 3.11 or newer; name another one with --python"
+    "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null ||
+        fail "$PYTHON cannot create virtual environments; install that part of Python (apt-get install python3-venv)"
+}
+
+# Replaces the script that pip creates. Everything that a process loads or starts later must come from its own version,
+# so neither its command line nor its PATH may lead through the link `current`. libexec has only `tiflow`: tasks keep
+# the `python3` of the machine.
+write_launcher() {
+    local directory=$1
+    cat >"$directory/bin/tiflow" <<LAUNCHER
+#!/usr/bin/env bash
+# Created by install.sh. -P: do not import modules from the current directory.
+current='$PREFIX/current' own='$directory'
+export PATH=\$own/libexec:\${PATH//"\$current/"/"\$own/"}
+exec "\$own/bin/python" -P -m tiflow "\$@"
+LAUNCHER
+    mkdir "$directory/libexec"
+    ln -s ../bin/tiflow "$directory/libexec/tiflow"
+}
+
+# build DIRECTORY WHEEL LOCK_FILE [OPTION OF PIP...]
+# A virtual environment cannot be moved, so it is built in its final place.
+build() {
+    local directory=$1 wheel=$2 pinned=$3 extra=$PREFIX/extra-requirements.txt
+    local pip=("$directory/bin/python" -I -m pip --disable-pip-version-check --no-input --no-cache-dir)
+    "$PYTHON" -I -m venv "$directory" || fail "$PYTHON cannot create $directory; see its error above"
+    "${pip[@]}" install --quiet "${@:4}" --require-hashes -r "$pinned" ||
+        fail "cannot install the dependencies in $pinned for $("$PYTHON" -V) on $(uname -m); see the error above. A bundle fits one architecture and certain versions of Python (--python)"
+    "${pip[@]}" install --quiet --no-index --no-deps "$wheel" || fail "cannot install $wheel; see the error above"
+    if [ -e "$extra" ]; then
+        "${pip[@]}" install --quiet -r "$extra" || fail "cannot install the packages in $extra; see the error above"
+    fi
+    local conflicts
+    conflicts=$("${pip[@]}" check) || fail "the packages do not fit together; use the requirements.lock of this release: $conflicts"
+    write_launcher "$directory"
+    "$directory/bin/tiflow" version >/dev/null || fail "$wheel does not start; see its error above"
+    install -m 0755 "$SELF" "$directory/install.sh"
+}
+
+# install_wheel WHEEL [OPTION OF PIP...]
+install_wheel() {
+    local wheel=$1 version directory checksum pinned
+    [ -f "$wheel" ] || fail "$wheel: no such file"
+    [[ $(basename "$wheel") =~ ^tiflow-([0-9][0-9A-Za-z.+!]*)-.*\.whl$ ]] ||
+        fail "$wheel: the name must be like tiflow-1.2.3-py3-none-any.whl"
+    version=${BASH_REMATCH[1]}
+    directory=$PREFIX/versions/$version
+    checksum=$(sha256sum <"$wheel" | cut -d ' ' -f 1)
+    pinned=$(dirname "$wheel")/requirements.lock
+    [ -f "$pinned" ] || pinned=$(dirname "$wheel")/../requirements.lock
+    [ -f "$pinned" ] || fail "requirements.lock is missing; put the one of this release beside $wheel"
+    check_python
+    mkdir -p "$PREFIX/versions" 2>/dev/null || true # `lock` reports the error
+    lock
+    if is_complete "$version"; then
+        [ "$(cat "$directory/.installed")" = "$checksum" ] ||
+            fail "version $version is already installed from a different wheel; give this one another version, or remove the installed one first"
+    else
+        echo "installing tiflow $version in $directory"
+        rm -rf "$directory" # left by an installation that was killed
+        UNFINISHED=$directory
+        trap 'rm -rf "$UNFINISHED"' EXIT
+        build "$directory" "$wheel" "$pinned" "${@:2}"
+        echo "$checksum" >"$directory/.checksum"
+        sync --file-system "$directory" # after a power loss, a complete version must have all its files
+        trap - EXIT
+        mv "$directory/.checksum" "$directory/.installed"
+        sync "$directory"
+    fi
+    use "$version"
+}
+
+# requirements.lock of a bundle has the hashes of its wheels, also of those that were built from source (pysyncobj).
+install_bundle() {
+    local wheels=("$HERE"/wheels/tiflow-*.whl)
+    [ ${#wheels[@]} = 1 ] ||
+        fail "expected one tiflow-*.whl in $HERE/wheels, found ${#wheels[@]}; run the install.sh of an unpacked bundle, or name a wheel (see --help)"
+    # the settings of pip on this machine could name other sources of packages
+    PIP_CONFIG_FILE=/dev/null install_wheel "${wheels[0]}" --isolated --no-index --only-binary :all: --find-links "$HERE/wheels"
+}
+
+use() {
+    local old
+    need_version "$1"
+    is_complete "$1" || fail "version $1 is incomplete; install it again"
+    old=$(linked current)
+    if [ "$old" = "$1" ]; then
+        echo "tiflow $1 is already current"
+        return
+    fi
+    [ -z "$old" ] || link previous "$old"
+    link current "$1"
+    echo "tiflow $1 is current: $PREFIX/current/bin/tiflow"
+    [ -z "$old" ] || echo "to go back to $old: $PREFIX/current/install.sh rollback"
+}
+
+# Forgets the previous version, so that a second rollback does not undo the first.
+rollback() {
+    local version
+    version=$(linked previous)
+    [ -n "$version" ] ||
+        fail "there is no previous version, and $(linked current) stays current; choose one with \`install.sh use VERSION\`"
+    is_complete "$version" || fail "the previous version, $version, is missing or incomplete; install it again"
+    link current "$version"
+    rm "$PREFIX/previous"
+    echo "tiflow $version is current: $PREFIX/current/bin/tiflow"
+}
+
+state() {
+    if [ "$1" = "$(linked current)" ]; then
+        echo current
+    elif [ "$1" = "$(linked previous)" ]; then
+        echo previous
+    elif is_complete "$1"; then
+        echo installed
+    else
+        echo incomplete
+    fi
+}
+
+list() {
+    local version pids format='%-16s %-11s %s\n'
+    # shellcheck disable=SC2059
+    {
+        printf "$format" VERSION STATE PROCESSES
+        for version in $(versions); do
+            pids=$(processes "$version")
+            printf "$format" "$version" "$(state "$version")" "${pids:--}"
+        done
+    }
+}
+
+remove() {
+    local pids
+    need_version "$1"
+    [ "$1" != "$(linked current)" ] || fail "version $1 is current; switch to another one first"
+    pids=$(processes "$1")
+    [ -z "$pids" ] || fail "version $1 is used by the processes $pids; restart or stop them first"
+    [ "$1" != "$(linked previous)" ] || rm "$PREFIX/previous"
+    rm -f "$PREFIX/versions/$1/.installed" # first: the removal may be interrupted
+    rm -rf "$PREFIX/versions/$1"
+    echo "removed $1"
+}
+
+prune() {
+    local version pids
+    for version in $(versions); do
+        case $(state "$version") in current | previous) continue ;; esac
+        pids=$(processes "$version")
+        if [ -n "$pids" ]; then echo "keeping $version: it is used by the processes $pids"; else remove "$version"; fi
+    done
+}
+
+runs_current() {
+    [[ " $(processes "$(linked current)") " = *" $(systemctl show --property MainPID --value "$1") "* ]]
+}
+
+# systemctl waits while the master hands over the leadership, and while the executor drains.
+restart_services() {
+    local unit
+    for unit in tiflow-master tiflow-executor; do
+        # A service that has failed is restarted, too: that is the usual reason for a rollback.
+        case $(systemctl show --property ActiveState --value "$unit") in inactive | deactivating) continue ;; esac
+        [[ $(systemctl show --property ExecStart --value "$unit") = *"$PREFIX/current/"* ]] ||
+            fail "$unit does not start $PREFIX/current/bin/tiflow; install the unit of this release, and run \`systemctl daemon-reload\`"
+        runs_current "$unit" && continue
+        echo "restarting $unit"
+        systemctl restart "$unit" || fail "$unit does not start; see \`journalctl -u $unit\`"
+    done
+}
+
+words=()
+while [ $# -gt 0 ]; do
+    case $1 in
+    --prefix=* | --python=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" && continue ;;
+    --prefix | --python)
+        [ -n "${2:-}" ] || fail "$1 needs a value; see --help"
+        if [ "$1" = --prefix ]; then PREFIX=$2; else PYTHON=$2; fi
+        shift
+        ;;
+    --restart) RESTART=yes ;;
+    -h | --help | help) usage && exit ;;
+    -*) fail "unknown option $1; see --help" ;;
+    *) words+=("$1") ;;
+    esac
+    shift
+done
+PREFIX=$(readlink -m "$PREFIX")
+[[ $PREFIX != *[:\']* ]] || fail "--prefix = $PREFIX: must not contain : or '"
+[ -z "$RESTART" ] || [ -d /run/systemd/system ] || fail "--restart needs systemd; omit it, and restart tiflow yourself"
+
+case ${#words[@]}:${words[0]:-} in
+0:) install_bundle ;;
+1:*.whl) install_wheel "${words[0]}" ;;
+1:list) need_installation && list ;;
+1:rollback | 1:prune | 2:use | 2:remove)
+    need_installation
+    lock
+    "${words[@]}"
+    ;;
+*) fail "cannot understand \`${words[*]}\`; see --help" ;;
+esac
+[ -z "$RESTART" ] || restart_services
