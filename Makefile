@@ -124,6 +124,10 @@ k8s_test: dev-setup  ## Test the helm chart on a real Kubernetes with one node (
 	scripts/deploy-tools.sh
 	$(PY) -m tests.k8s.live $(K8S_ARGS)
 
+.PHONY: install_test
+install_test: dev-setup  ## Test install.sh: upgrade and rollback with running processes (takes minutes)
+	$(PY) -m pytest tests/deploy/installation.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
+
 ##@ Measure
 
 .PHONY: bench
