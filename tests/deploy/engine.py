@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,6 +22,7 @@ COMPOSE: Final = ENGINE / "docker-compose"
 SCRIPT: Final = str(HERE / "private-docker.sh")
 IMAGE: Final = "dataflow:test"
 PYTHON_IMAGE, MYSQL_IMAGE, MYSQL_DEBIAN_IMAGE = "python:3.11-slim", "mysql:8.4", "tiflow-mysql:test"
+PROMETHEUS_IMAGE: Final = "tiflow-prometheus:test"
 DEBIAN_PACKAGES: Final = ("docker.io", "tini", "mmdebstrap", "iproute2", "iptables")
 PROGRAMS: Final = ("dockerd", "tini", "mmdebstrap", "ip", "iptables")
 SLIM: Final = [f"--dpkgopt=path-exclude=/usr/share/{part}/*" for part in ("man", "doc", "locale")]
@@ -114,6 +115,24 @@ class Docker:
         if started.returncode != 0:
             raise Impossible(f"a docker engine does not start here: {' '.join(started.stderr.split())[-600:]}")
 
+    @contextmanager
+    def powered_off(self, containers: Sequence[str]) -> Iterator[None]:
+        """Kill a private engine with all its containers. When it starts again, their restart policies apply.
+
+        The engine of this machine may run other things, so there only `containers` are killed and started.
+        """
+        if self._private is None:
+            self.run("docker", "kill", *containers)
+        else:
+            _stop_private_engine(self._private, "kill")
+        try:
+            yield
+        finally:
+            if self._private is None:
+                self.run("docker", "start", *containers)
+            else:
+                self.network("own")
+
     def has(self, image: str) -> bool:
         return image in self.run("docker", "images", "--format", "{{.Repository}}:{{.Tag}}").split()
 
@@ -195,9 +214,9 @@ def _remove_leftovers() -> None:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _stop_private_engine(directory: Path) -> None:
+def _stop_private_engine(directory: Path, how: str = "down") -> None:
     if (directory / "pid").exists():
-        subprocess.run([SCRIPT, "down", str(directory)], check=False, stdin=subprocess.DEVNULL)
+        subprocess.run([SCRIPT, how, str(directory)], check=False, stdin=subprocess.DEVNULL)
         (directory / "pid").unlink(missing_ok=True)
 
 
@@ -205,9 +224,10 @@ def base_images(docker: Docker) -> str:
     """Pull or build the base images. Returns the name of the MySQL image. Raises Impossible."""
     try:
         with ThreadPoolExecutor() as threads:
-            python = threads.submit(_python_image, docker)
             mysql = threads.submit(_mysql_image, docker)
-            python.result()
+            _python_image(docker)
+            if not docker.has(PROMETHEUS_IMAGE):
+                _build(docker, PROMETHEUS_IMAGE, "prometheus")
             return mysql.result()
     except (Failed, subprocess.SubprocessError) as error:
         raise Impossible(f"cannot pull or build the base images: {error}") from error
@@ -235,16 +255,12 @@ def _mysql_image(docker: Docker) -> str:
         return MYSQL_IMAGE
     log("no registry can be reached: building the MySQL image from Debian packages, with another entry point")
     _debian(docker, "tiflow-mysql-base", "sid", "mysql-server-core,mysql-client-core")
-    docker.run(
-        "docker",
-        "build",
-        "--network=host",
-        "-t",
-        MYSQL_DEBIAN_IMAGE,
-        str(HERE / "mysql"),
-        env={"DOCKER_BUILDKIT": "0"},
-    )
+    _build(docker, MYSQL_DEBIAN_IMAGE, "mysql")
     return MYSQL_DEBIAN_IMAGE
+
+
+def _build(docker: Docker, image: str, directory: str) -> None:
+    docker.run("docker", "build", "--network=host", "-t", image, str(HERE / directory), env={"DOCKER_BUILDKIT": "0"})
 
 
 def _pull(docker: Docker, image: str) -> bool:

@@ -16,32 +16,35 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tests.deploy.closed import check_keys_are_private, check_strangers_are_refused
-from tests.deploy.engine import IMAGE, Docker, Failed, Impossible, base_images, engine, log
+from tests.deploy.engine import COMPOSE, IMAGE, PROMETHEUS_IMAGE, Docker, Failed, Impossible, base_images, engine, log
 from tests.deploy.manifests import Manifests
 from tests.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
 from tests.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
 
 PODS: Final = Path("/tmp/df/pods")  #: volumes of the pods of the helm chart
+DATA: Final = Path("/tmp/df/master")  #: data of the masters of docker-compose
+SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
 NEXT_IMAGE: Final = "dataflow:next"
+LOCAL_IMAGE: Final = "dataflow:local"  #: from `build-local`
 OVER_BASE_BYTES_MAX: Final = 200_000_000
 #: parts of error messages of pip and apt that mean that the network is not available
 NETWORK: Final = ("Could not connect", "Failed to fetch", "Max retries", "Read timed out", "Temporary failure")
 
 
-def build(docker: Docker) -> None:
-    environment = {"BUILD_ARGS": "--network=host", "DOCKER_BUILDKIT": "0"}
+def build(docker: Docker, command: str = "build", image: str = IMAGE) -> None:
+    environment = {"BUILD_ARGS": "--network=host", "DOCKER_BUILDKIT": "0", "TIFLOW_IMAGE": image}
     try:
-        docker.run("bash", RUN_ENGINE, "build", env=environment, timeout_s=1_200)
+        docker.run("bash", RUN_ENGINE, command, env=environment, timeout_s=1_200)
     except Failed as error:
         if any(words in str(error) for words in NETWORK):
             raise Impossible(f"cannot download packages for the image: {error}") from error
         raise
-    sizes = [int(docker.run("docker", "inspect", "-f", "{{.Size}}", image)) for image in (IMAGE, "python:3.11-slim")]
+    sizes = [int(docker.run("docker", "inspect", "-f", "{{.Size}}", name)) for name in (image, "python:3.11-slim")]
     over_base = sizes[0] - sizes[1]
-    log(f"built {IMAGE}: {sizes[0] / 1e6:.0f} MB, {over_base / 1e6:.0f} MB more than its base")
+    log(f"built {image}: {sizes[0] / 1e6:.0f} MB, {over_base / 1e6:.0f} MB more than its base")
     if over_base > OVER_BASE_BYTES_MAX:
         raise Failed(f"the image adds {over_base / 1e6:.0f} MB to its base; at most {OVER_BASE_BYTES_MAX / 1e6:.0f}")
 
@@ -127,24 +130,46 @@ def scale_in(cluster: Cluster) -> None:
     log("scaled from three executors to one")
 
 
+def _containers(cluster: Cluster) -> list[str]:
+    return sorted(map(cluster.container, cluster.services()), reverse=True)  # masters first
+
+
+def _wait_until_healthy(cluster: Cluster, services: set[str]) -> None:
+    until("healthy containers", lambda: all(cluster.health(name) == "healthy" for name in services))
+
+
 def reboot(cluster: Cluster) -> None:
-    """Like a reboot that empties /tmp: Docker starts the containers that were running, in any order."""
+    """The cluster comes back without any command, with its tokens, its logs and its running job."""
+    token = cluster.tiflow("token", "create", "before-reboot", "--role", "viewer").strip()
+    cluster.tiflow("job", "run", "/dev/stdin", input='id = "logs"\ntype = "command"\nargv = ["echo", "kept"]')
+    cluster.submit("reboot", 20)
+    until("a running task", (MARKS / "reboot-0").exists)
+    services = cluster.services()
+    with cluster.engine.powered_off(_containers(cluster)):
+        log("killed all containers")
+    _wait_until_healthy(cluster, services)
+    cluster.finished("reboot", 20)
+    (MARKS / "token").write_text(token)
+    if (logs := cluster.tiflow_on_host("--token-file", str(MARKS / "token"), "job", "logs", "logs")) != "kept\n":
+        raise Failed(f"expected the log from before the reboot, got {logs!r}")
+
+
+def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
+    """The masters have lost their data, and restore the jobs from MySQL."""
     script = "until test -e /marks/rebooted; do sleep 0.2; done"
     cluster.tiflow(
         "job", "submit", "/dev/stdin", input=f'id = "long"\ntype = "command"\nargv = ["sh", "-c", "{script}"]'
     )
     query = ("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", "select id from tiflow.jobs")
     until("the job in MySQL", lambda: "long" in cluster.compose(*query))
-    running = sorted(map(cluster.container, cluster.services()), reverse=True)  # masters first
-    cluster.docker("kill", *running)
-    shutil.rmtree("/tmp/df/master")
-    (MARKS / "rebooted").touch()
-    cluster.docker("start", *running)
+    services = cluster.services()
+    with cluster.engine.powered_off(_containers(cluster)):
+        shutil.rmtree(DATA)
+        (MARKS / "rebooted").touch()
     until("the end of the restored job", lambda: cluster.job("long")["state"] == "Finished")
     cluster.finished("leader", 60)
     cluster.tiflow_on_host("job", "list")  # with the token and the CA from before
-    until("healthy containers", lambda: all(cluster.health(name) == "healthy" for name in cluster.services()))
-    cluster.deploy("3m1e.yaml")
+    _wait_until_healthy(cluster, services)
 
 
 def refuse_strangers(cluster: Cluster) -> None:
@@ -165,22 +190,74 @@ def call_from_the_host(cluster: Cluster) -> None:
     cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
 
 
-def scrape_like_prometheus(cluster: Cluster) -> None:
-    container = ("--rm", "--user=65534", "--network=tiflow_database", "--volume=tiflow_keys-prometheus:/keys:ro")
-    curl = """curl -sSf --noproxy '*' --cacert /keys/ca.pem -H "Authorization: Bearer $(cat /keys/token)" """
-    for path in ("metrics", "metrics/jobs"):
-        cluster.docker(
-            "run", *container, "--entrypoint=sh", IMAGE, "-c", f"{curl} https://server-master-1:10250/{path}"
-        )
+def read_results_outside_the_network(cluster: Cluster) -> None:
+    """With only the CA, the token of a submitter, and the published ports of a follower."""
+    cluster.tiflow("project", "set", "outside")
+    token = cluster.tiflow("token", "create", "outside", "--role", "submitter", "--project", "outside").strip()
+    leader = cluster.leader()
+    number = next(number for number, name in enumerate(cluster.masters) if name != leader)
+    addresses = (f"127.0.0.1:1{number}240", f"127.0.0.1:1{number}250")
+    environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": "/nonexistent"}
+    program = (sys.executable, "-m", "tests.deploy.outside")
+    cluster.engine.run(*program, *addresses, f"{SAVED_TOKEN}.ca.pem", token, env=environment)
 
 
-def start_again_with_new_keys(cluster: Cluster) -> None:
+def add_monitoring(cluster: Cluster) -> None:
+    """Grafana does not run: Debian has no package of it."""
+    changes = {"prometheus": {"image": PROMETHEUS_IMAGE}, "grafana": {"profiles": ["unused"]}}
+    (MARKS / "monitoring.yaml").write_text(json.dumps({"services": changes}))
+    cluster.deploy("3m1e.yaml", COMPOSE / "monitoring.yaml", MARKS / "monitoring.yaml")
+
+    def ask(path: str) -> Any:
+        answer = cluster.engine.run("curl", "-sSf", "--noproxy", "*", f"http://127.0.0.1:9090/api/v1/{path}")
+        return json.loads(answer)["data"]
+
+    def health() -> list[str]:
+        return [target["health"] for target in ask("targets")["activeTargets"]]
+
+    until("Prometheus scrapes two paths of three masters", lambda: health() == ["up"] * 6)
+    if not ask("rules")["groups"]:
+        raise Failed("Prometheus has not loaded the alerts")
+
+
+def _stop(cluster: Cluster) -> None:
     cluster.stop()
-    if left := [*cluster.services(), *CONFIG_HOME.glob("tiflow/tokens/*")]:
+    volumes = cluster.docker("volume", "ls", "--quiet", "--filter", "label=com.docker.compose.project=tiflow").split()
+    if left := [*cluster.services(), *volumes, *CONFIG_HOME.glob("tiflow/tokens/*")]:
         raise Failed(f"still there after stop: {left}")
+
+
+def reinstall_with_the_old_data(cluster: Cluster) -> None:
+    """`stop` keeps the data of the masters. The keys and MySQL are new."""
+    cluster.submit("before", 2)
+    cluster.finished("before", 2)
+    shutil.copy(SAVED_TOKEN, MARKS / "token")
+    _stop(cluster)
     cluster.deploy("3m3e_with_tls.yaml")
+    cluster.finished("before", 2)
     cluster.submit("again", 30)
     cluster.finished("again", 30)
+    try:
+        cluster.tiflow_on_host("--token-file", str(MARKS / "token"), "job", "list")
+    except Failed as refusal:
+        if "token" not in str(refusal).partition("\n")[2]:
+            raise
+    else:
+        raise Failed("the token of the removed installation still works")
+
+
+def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
+    _stop(cluster)
+    shutil.rmtree(DATA)
+    cluster.deploy("1m1e.yaml", image=LOCAL_IMAGE)
+    if jobs := json.loads(cluster.tiflow("job", "list", "--json")):
+        raise Failed(f"a new cluster has jobs: {jobs}")
+    cluster.tiflow_on_host("job", "run", str(REPOSITORY / "examples/command.toml"))
+    cluster.deploy("1m3e.yaml", image=LOCAL_IMAGE)
+    if len(cluster.executors()) != 3:
+        raise Failed(f"expected 3 executors, got {cluster.executors()}")
+    cluster.submit("single", 12)
+    cluster.finished("single", 12)
 
 
 def run_the_pods_of_the_chart(cluster: Cluster) -> None:
@@ -223,7 +300,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         refuse_strangers,
         keep_keys_private,
         call_from_the_host,
-        scrape_like_prometheus,
+        read_results_outside_the_network,
         kill_leader,
         pause_mysql,
         scale_out,
@@ -231,14 +308,17 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         upgrade,
         scale_in,
         reboot,
-        start_again_with_new_keys,
+        reboot_with_an_empty_tmp,
+        add_monitoring,
+        reinstall_with_the_old_data,
+        reinstall_with_one_master_and_the_local_build,
     ),
     "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
 }
 
 
 def _remove_files() -> None:
-    for directory in (MARKS, CONFIG_HOME, PODS, Path("/tmp/df/master")):
+    for directory in (MARKS, CONFIG_HOME, PODS, DATA):
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -270,6 +350,8 @@ def main(argv: Sequence[str]) -> int:
             docker = stack.enter_context(engine())
             mysql = base_images(docker)
             build(docker)
+            if options.only != "chart":
+                build(docker, "build-local", LOCAL_IMAGE)
             passed += 1
             docker.network("own")
             cluster = Cluster(docker, mysql)

@@ -25,8 +25,12 @@ class Cluster:
         self._files: list[str] = []
         self.masters: list[str] = []
 
-    def deploy(self, file: str) -> str:
-        """Start the cluster, or change it to match `file`. Its executors share MARKS.
+    @property
+    def engine(self) -> Docker:
+        return self._docker
+
+    def deploy(self, file: str, *additions: Path, image: str = IMAGE) -> str:
+        """Start the cluster, or change it to match the files. Its executors share MARKS.
 
         Returns:
             The output of run-engine.sh.
@@ -35,9 +39,10 @@ class Cluster:
         executors = {f"executor-{number}": {"volumes": [f"{MARKS}:/marks"]} for number in range(int(file[2]))}
         override = MARKS / "override.yaml"
         override.write_text(json.dumps({"services": executors}))
-        self._files = [str(COMPOSE / file), str(override)]
+        self._files = [str(COMPOSE / file), *map(str, additions), str(override)]
         started_s = time.monotonic()
-        printed = self._docker.run("bash", RUN_ENGINE, "deploy", *self._files, env=self._environment)
+        environment = self._environment | {"TIFLOW_IMAGE": image}
+        printed = self._docker.run("bash", RUN_ENGINE, "deploy", *self._files, env=environment)
         log(f"{file} is ready, {time.monotonic() - started_s:.1f} s after its start")
         return printed
 

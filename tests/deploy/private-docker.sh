@@ -4,6 +4,7 @@
 #   private-docker.sh up DIR [host]   start the engine; with `host`, in the network of this machine, to build images
 #   private-docker.sh in DIR CMD...   run CMD in the namespaces of the engine, where published ports can be reached
 #   private-docker.sh down DIR        stop the engine
+#   private-docker.sh kill DIR        kill the engine and its containers at once
 set -euo pipefail
 verb=$1 dir=$(mkdir -p "$2" && readlink -f "$2")
 shift 2
@@ -54,9 +55,11 @@ up)
     exit 1
     ;;
 in) exec nsenter -t "$(child)" -m -n -p -C -u --wd="$PWD" "$@" ;;
-down)
+down | kill)
     first=$(cat "$dir/pid")
-    kill -TERM "$(child)" 2>/dev/null || true
+    signal=TERM
+    [ "$verb" = down ] || signal=KILL
+    kill "-$signal" "$(child)" 2>/dev/null || true
     for _ in $(seq 100); do
         kill -0 "$first" 2>/dev/null || exit 0
         sleep 0.1
