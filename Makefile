@@ -128,6 +128,20 @@ k8s_test: dev-setup  ## Test the helm chart on a real Kubernetes with one node (
 install_test: dev-setup  ## Test install.sh: upgrade and rollback with running processes (takes minutes)
 	$(PY) -m pytest tests/deploy/installation.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
+##@ Release
+
+IMAGE = tiflow
+BASE = docker.io/library/python:3.11-slim
+
+.PHONY: release
+release: dev-setup  ## Build and sign all files of a release in dist/: KEY=FILE [IMAGE=NAME] (docs/release.md)
+	@$(PY) scripts/release.py --key "$(KEY)" --image "$(IMAGE)" --base "$(BASE)"
+
+.PHONY: release_test
+release_test: dev-setup  ## Build a release, and install each file without a network (root on Debian; takes minutes)
+	scripts/deploy-tools.sh
+	$(PY) -m tests.release.live $(RELEASE_ARGS)
+
 ##@ Measure
 
 .PHONY: bench

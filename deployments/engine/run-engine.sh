@@ -83,7 +83,7 @@ build() {
     cd "$ROOT"
     local options=(--build-arg "WHEEL=${1:-}")
     local version revision
-    version=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+    version=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' tiflow/__init__.py)
     revision=$(git rev-parse HEAD 2>/dev/null || echo unknown)
     # BUILD_ARGS: additional options, for example for a proxy
     # shellcheck disable=SC2086

@@ -1,12 +1,16 @@
 # Image for masters, executors and the command line. Build it from the root of the repository:
 #   docker build -f deployments/engine/docker/Dockerfile -t dataflow:test .
 ARG BASE=python:3.11-slim
+# `make release` builds for another architecture with the base image of this machine in the first stage, and with
+# PIP_OPTIONS that select the wheels. Only the last stage is emulated then.
+ARG BUILD_BASE=${BASE}
 
-FROM ${BASE} AS build
+FROM ${BUILD_BASE} AS build
 WORKDIR /src
 COPY requirements.lock deployments/engine/docker/requirements-build.lock ./
+ARG PIP_OPTIONS=
 RUN python3 -m venv /opt/tiflow && \
-    /opt/tiflow/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check --require-hashes -r requirements.lock
+    /opt/tiflow/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check --require-hashes $PIP_OPTIONS -r requirements.lock
 COPY pyproject.toml README.md ./
 COPY tiflow tiflow
 # dist exists only if a wheel was built on the host (run-engine.sh build-local); COPY needs at least one file: LICENSE
@@ -22,8 +26,7 @@ RUN set -eu; \
     fi; \
     /opt/tiflow/bin/python -m pip install --no-cache-dir --disable-pip-version-check --no-deps "dist/$WHEEL"; \
     /opt/tiflow/bin/python -m pip uninstall --yes --quiet pip setuptools; \
-    /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib; \
-    /opt/tiflow/bin/tiflow version
+    /opt/tiflow/bin/python -m compileall -q /opt/tiflow/lib
 
 FROM ${BASE}
 ARG VERSION=dev
@@ -33,12 +36,16 @@ LABEL org.opencontainers.image.title="tiflow" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
-RUN apt-get update && apt-get install -y --no-install-recommends curl tini && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin && \
+RUN if ! { command -v curl && command -v tini; }; then \
+        apt-get update && apt-get install -y --no-install-recommends curl tini && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin; \
+    fi && \
     groupadd --gid 10001 tiflow && useradd --uid 10001 --gid 10001 --home-dir /data --shell /usr/sbin/nologin tiflow && \
     groupadd --gid 10002 tiflow-task && useradd --uid 10002 --gid 10002 --home-dir /tmp --shell /usr/sbin/nologin tiflow-task && \
     install -d -o tiflow -g tiflow /data /certs && \
     install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor
 COPY --from=build /opt/tiflow /opt/tiflow
+# fails if the wheels do not fit the base image
+RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main' && /opt/tiflow/bin/tiflow version
 COPY conf /etc/tiflow
 COPY examples /opt/tiflow/examples
 COPY deployments/engine/docker/tiflow /tiflow

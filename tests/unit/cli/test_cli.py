@@ -10,6 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from tiflow import __version__
 from tiflow.cli.common import span
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.cli.tasks import Task
@@ -198,8 +199,8 @@ def test_shows_the_timings(run: Run):
 
 
 def test_shows_the_version_and_completes(run: Run):
-    assert json.loads(run("version", "--json")[1])["tiflow"] == "0.1.0"
-    assert run("version")[1].startswith("tiflow 0.1.0 (Python 3.")
+    assert json.loads(run("version", "--json")[1])["tiflow"] == __version__
+    assert run("version")[1].startswith(f"tiflow {__version__} (Python 3.")
     assert "_TIFLOW_COMPLETE=zsh_complete" in run("completion", "zsh")[1]
 
 

@@ -1,0 +1,47 @@
+"""Runs the quickstart of a README with the `tiflow` and `python` in PATH. Uses only the standard library.
+
+python3 quickstart.py README VERSION
+"""
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from urllib.request import urlopen
+
+
+def shell(command: str) -> str:
+    return subprocess.run(command, shell=True, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def main(readme: str, version: str) -> None:
+    assert [name for _, name in socket.if_nameindex() if name.startswith("eth")] == [], "this machine has a network"
+    os.environ["HOME"] = tempfile.mkdtemp()
+    os.chdir(os.environ["HOME"])
+    assert shell("tiflow --version").strip() == version
+    for name, content in re.findall(r"Save this as `(.+?)`:\n\n```\w+\n(.*?)```", readme, re.DOTALL):
+        Path(name).write_text(content)
+    section = readme.partition("## Run something")[2].partition("\n## ")[0]
+    commands = re.findall(r"^(?:python|tiflow) .*", section, re.MULTILINE)
+
+    with subprocess.Popen(["tiflow", "dev"], stdout=subprocess.PIPE, text=True) as cluster:
+        try:
+            assert cluster.stdout is not None
+            assert any("The cluster is ready" in line for line in cluster.stdout), "`tiflow dev` has ended"
+            squares, sizes, jobs = map(shell, commands)
+            assert squares.strip() == str([x * x for x in range(10)]), squares
+            assert re.search(r"\d[KMG]\s+/usr/lib/python3", sizes), sizes
+            assert "Finished" in jobs, jobs
+            with urlopen("http://127.0.0.1:10250/") as dashboard:
+                assert b"<html" in dashboard.read()
+        finally:
+            cluster.terminate()
+            cluster.communicate()
+    assert cluster.returncode == 0, f"`tiflow dev` ended with {cluster.returncode}"
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).read_text(), sys.argv[2])

@@ -1,0 +1,54 @@
+"""Tests what `make release` refuses before it builds anything. `make release_test` tests the rest."""
+
+from pathlib import Path
+
+import pytest
+
+from scripts.release import Refused, check_checkout, check_options, run
+
+RELEASED = "## 1.2.3 - 2030-01-31\n\n- A change.\n"
+
+
+@pytest.fixture(autouse=True)
+def _directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def commit(version: str, changelog: str) -> None:
+    Path("tiflow").mkdir()
+    Path("tiflow/__init__.py").write_text(f'__version__ = "{version}"\n')
+    Path("CHANGELOG.md").write_text(f"# Changelog\n\n{changelog}")
+    run("git", "init")
+    run("git", "add", "--all")
+    run("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
+
+
+@pytest.mark.parametrize("file", ["CHANGELOG.md", "untracked.py"])
+def test_changes_must_be_committed(file: str):
+    commit("1.2.3", f"## Unreleased\n\n{RELEASED}")
+    assert check_checkout() == "1.2.3"
+    Path(file).write_text("changed")
+    with pytest.raises(Refused, match=f"commit or stash them\n.* {file}"):
+        check_checkout()
+
+
+@pytest.mark.parametrize(
+    ("version", "changelog", "message"),
+    [
+        ("1.2.4", RELEASED, "no section for 1.2.4: list its changes under `## 1.2.4 - 2"),
+        ("1.2.3", f"## Unreleased\n\n### Added\n\n- More.\n\n{RELEASED}", "has changes under `## Unreleased`"),
+        ("1.2.3rc1", RELEASED, '"1.2.3rc1" in tiflow/__init__.py: must be three numbers'),
+    ],
+)
+def test_the_changelog_must_describe_the_version(version: str, changelog: str, message: str):
+    commit(version, changelog)
+    with pytest.raises(Refused, match=message):
+        check_checkout()
+
+
+def test_the_key_must_exist_and_the_image_must_have_no_tag():
+    check_options(__file__, "registry.example.com:5000/team/tiflow")
+    with pytest.raises(Refused, match=r"KEY = '': .*ssh-keygen"):
+        check_options("", "tiflow")
+    with pytest.raises(Refused, match="IMAGE = 'tiflow:1': must be a name without a tag"):
+        check_options(__file__, "tiflow:1")
