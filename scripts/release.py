@@ -237,6 +237,10 @@ def pull_base(base: str, arch: str) -> str:
     return image
 
 
+def image_id(file: Path) -> str:
+    return file.read_text().removeprefix("sha256:")
+
+
 def build_image(release: Release, arch: str, bundle: Path, bases: Mapping[str, str]) -> Layout:
     """Build the Dockerfile from the wheels of the bundle. Only its last stage is emulated."""
     context = release.work / arch / "context"
@@ -260,12 +264,8 @@ def build_image(release: Release, arch: str, bundle: Path, bases: Mapping[str, s
         *(f"--build-arg={name}={value}" for name, value in arguments.items()),
         *(f"--file={context / ENGINE}/docker/Dockerfile", context),
     )
-    image = id_file.read_text().removeprefix("sha256:")
     pushed = release.work / arch / "pushed"
-    try:
-        run("buildah", "push", "--quiet", "--disable-compression=false", image, f"dir:{pushed}")
-    finally:
-        run("buildah", "rmi", image)
+    run("buildah", "push", "--quiet", "--disable-compression=false", image_id(id_file), f"dir:{pushed}")
     return save_image(release, arch, pushed)
 
 
@@ -436,8 +436,12 @@ def build(release: Release, key: str, base: str) -> None:
         build_bundle(release, arch, bundle)
         return image
 
-    with ThreadPoolExecutor() as threads:
-        save_index(release, dict(zip(MACHINES, threads.map(build_for, MACHINES), strict=True)))
+    try:
+        with ThreadPoolExecutor() as threads:
+            save_index(release, dict(zip(MACHINES, threads.map(build_for, MACHINES), strict=True)))
+    finally:  # not earlier: this can also remove a base image that the other build needs
+        for file in release.work.glob("*/image-id"):
+            run("buildah", "rmi", image_id(file))
     sums = "".join(f"{sha256(path)}  {path.name}\n" for path in sorted(release.out.iterdir()))
     (release.out / "SHA256SUMS").write_text(sums)
     sign(release.out / "SHA256SUMS", key)
