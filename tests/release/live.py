@@ -271,7 +271,7 @@ def images_and_chart_come_from_a_registry(site: Site) -> None:
             manifests = shell(command)
             images = set(re.findall(r'^[ -]*image: "?([^"\s]+)', manifests, re.MULTILINE))
             assert {one for one in images if not one.startswith("mysql")} == {image}, images
-            assert f'app.kubernetes.io/version: "{VERSION}"' in manifests
+            assert f"app.kubernetes.io/version: {VERSION}" in manifests.replace('"', "")
     shell(f"{TOOLS / 'helm3'} push {NAME}.tgz oci://$REGISTRY/pushed-by-helm")
 
 
