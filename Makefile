@@ -112,6 +112,7 @@ engine_image:  ## Build the docker image dataflow:test
 
 .PHONY: wheel
 wheel: dev-setup  ## Build dist/tiflow-*.whl
+	rm -f dist/tiflow-*.whl
 	$(PY) -m pip --disable-pip-version-check --quiet wheel --no-deps --no-build-isolation -w dist .
 
 .PHONY: deploy_test

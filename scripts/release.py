@@ -115,6 +115,10 @@ def check_checkout() -> str:
     (version,) = re.findall(r'^__version__ = "(.*)"', Path("tiflow/__init__.py").read_text(), re.MULTILINE)
     if not re.fullmatch(r"\d+\.\d+\.\d+", version):  # the only form that Python and helm write in the same way
         raise Refused(f'__version__ = "{version}" in tiflow/__init__.py: must be three numbers, as 1.2.3')
+    if run("git", "tag", "--list", f"v{version}") and not run("git", "tag", "--points-at", "HEAD", f"v{version}"):
+        raise Refused(
+            f"{version} was released from another commit (tag v{version}): raise __version__ in tiflow/__init__.py"
+        )
     changelog = Path("CHANGELOG.md").read_text()
     if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):
         heading = f"## {version} - {time.strftime('%Y-%m-%d')}"
@@ -133,7 +137,7 @@ def check_options(key: str, repository: str) -> None:
             f"KEY = {key!r}: must be the file of an SSH key that signs the release, as in `make release KEY=FILE`; "
             "create one with `ssh-keygen -t ed25519 -f FILE`"
         )
-    if not re.fullmatch(r"([a-z0-9.-]+(:\d+)?/)?[a-z0-9][a-z0-9._/-]*", repository):
+    if not re.fullmatch(r"([a-z0-9.-]+:\d+/)?[a-z0-9][a-z0-9._-]*(/[a-z0-9][a-z0-9._-]*)*", repository):
         raise Refused(f"IMAGE = {repository!r}: must be a name without a tag, as registry.example.com/tiflow")
 
 

@@ -72,7 +72,8 @@ processes() {
 }
 
 need_installation() {
-    [ -d "$PREFIX/versions" ] || fail "tiflow is not installed in $PREFIX; name another directory with --prefix"
+    # by the lock file: `prune` must not delete the directory `versions` of another program
+    [ -e "$PREFIX/.lock" ] || fail "tiflow is not installed in $PREFIX; name another directory with --prefix"
 }
 
 need_version() {
@@ -149,7 +150,7 @@ install_wheel() {
     lock
     if is_complete "$version"; then
         [ "$(cat "$directory/.installed")" = "$checksum" ] ||
-            fail "version $version is already installed from a different wheel; give this one another version, or remove the installed one first"
+            fail "version $version is already installed from a different wheel; give this one another version, in a checkout with __version__ = \"$version+2\" in tiflow/__init__.py"
     else
         echo "installing tiflow $version in $directory"
         rm -rf "$directory" # left by an installation that was killed

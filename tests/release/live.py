@@ -114,6 +114,9 @@ def only_the_signed_files_are_accepted(site: Site) -> None:
         assert code != 0, output
         assert words in output, output
 
+    (unsigned := download / f"{NAME}-1-py3-none-any.whl").touch()
+    refused(unsigned.name)
+    unsigned.unlink()
     wheel = download / f"{NAME}-py3-none-any.whl"
     original = sha256(wheel)
     wheel.write_bytes(wheel.read_bytes() + b"x")

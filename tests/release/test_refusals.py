@@ -7,6 +7,7 @@ import pytest
 from scripts.release import Refused, check_checkout, check_options, run
 
 RELEASED = "## 1.2.3 - 2030-01-31\n\n- A change.\n"
+COMMIT = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +21,7 @@ def commit(version: str, changelog: str) -> None:
     Path("CHANGELOG.md").write_text(f"# Changelog\n\n{changelog}")
     run("git", "init")
     run("git", "add", "--all")
-    run("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "--no-gpg-sign", "-m", "test")
+    run(*COMMIT)
 
 
 @pytest.mark.parametrize("file", ["CHANGELOG.md", "untracked.py"])
@@ -43,6 +44,15 @@ def test_changes_must_be_committed(file: str):
 def test_the_changelog_must_describe_the_version(version: str, changelog: str, message: str):
     commit(version, changelog)
     with pytest.raises(Refused, match=message):
+        check_checkout()
+
+
+def test_a_version_is_released_from_only_one_commit():
+    commit("1.2.3", RELEASED)
+    run("git", "tag", "v1.2.3")
+    assert check_checkout() == "1.2.3"
+    run(*COMMIT, "--allow-empty")
+    with pytest.raises(Refused, match="was released from another commit"):
         check_checkout()
 
 
