@@ -28,8 +28,10 @@ class Manifests:
         """Run the Job that adds the missing Secrets, with the rights of its Role, and remove the hook like helm."""
         name = next(name for kind, name in self.objects if kind == "Role")
         container, rules = self.pod("Job", name)["containers"][0], self.objects["Role", name]["rules"]
-        environment = {one["name"]: one["value"] for one in container["env"]} | self.secrets().get(name, {})
-        self.objects = {key: one for key, one in self.objects.items() if key[1] != name}
+        environment = {one["name"]: one["value"] for one in container["env"]}
+        for source in container.get("envFrom", []):
+            environment |= self.secrets()[source["secretRef"]["name"]] if "secretRef" in source else {}
+        self.objects = {key: one for key, one in self.objects.items() if not key[1].startswith(name)}
         with TemporaryDirectory() as account, api_server(self.objects, Path(account), rules) as port:
             Path(account, "token").write_text("token")
             environment |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(port)}

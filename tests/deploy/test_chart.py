@@ -28,6 +28,10 @@ HELMS = ("helm3", "helm4")
 SECRETS = "security.caSecret=c,security.joinSecret=j,security.metricsSecret=m,security.testSecret=t"
 GROUP = "executorGroups.g"
 SCALED = "executor.autoscaling.enabled=true,executor.slots=1"
+ACCOUNT = (
+    "executor.serviceAccount.create=true,executor.serviceAccount.name=prod,"
+    "executor.serviceAccount.annotations.role=prod"
+)
 #: for --set, or the paths of files
 VALUES = {
     "defaults": "",
@@ -41,6 +45,13 @@ VALUES = {
     "ingress.enabled=true,ingress.controller=traefik,ingress.hosts={flow.example.org}",
     "insecure": f"security.insecure=true,chaosTestCase.enabled=true,serviceMonitor.enabled=true,{SCALED},"
     "results.acceptReruns=true",
+    "overrides": f"{ACCOUNT},{GROUP}.serviceAccount.create=true,{GROUP}.serviceAccount.annotations.role=other,"
+    f"executor.podDisruptionBudget.minAvailable=3,{GROUP}.maxUnavailable=2,"
+    f"executor.nodeSelector.pool=a,executor.nodeSelector.os=linux,{GROUP}.nodeSelector.pool=null,"
+    f"executor.labels.zone=eu,{GROUP}.labels.zone=null,executor.config=[env]\nslots = '1',"
+    "executor.containerSecurityContext.capabilities.add={SYS_PTRACE,KILL},"
+    "serverMaster.extraVolumes[0].name=tmp,serverMaster.extraVolumes[0].emptyDir.medium=Memory,"
+    "serverMaster.readinessProbe.httpGet.path=/healthz,backup.enabled=true,backup.suspend=true",
     "everything": str(Path(__file__).with_name("values-everything.yaml")),
 }
 INVALID = {
@@ -53,7 +64,20 @@ INVALID = {
     "chaosTestCase.enabled=true,chaosTestCase.duration=soon": "duration",
     "chaosTestCase.workers=0": "workers",
     "serviceMonitor.interval=often": "interval",
-    "executor.config=[security]": "config",
+    "executor.config=[security]": "executor.config: the chart sets security; remove it",
+    "executor.config=slots = 8": "use the value executor.slots",
+    f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.terminationGracePeriodSeconds",
+    "serverMaster.config=data-dir = '/x'": "serverMaster.config: the chart sets data-dir",
+    "serverMaster.config=http.cluster-name = 'x'": "below a line [http]",
+    f"{SCALED},serverMaster.config=[executor-groups.default]": "the chart sets [executor-groups.default]",
+    "metadata.externalUrlSecret=db": "set metadata.mysql.enabled = false",
+    "executor.labels.build=20261225": "executor.labels.build = 20261225: must be a text",
+    "executor.labels.a/b=c": 'executor.labels: the name "a/b" must be',
+    "executor.labels.a=b\\,c": "without a comma",
+    f"{GROUP}.resources.limits.memory=256Mi": f"lower {GROUP}.resources.requests.memory",
+    "executor.containerSecurityContext.runAsUser=1000": 'set executor.taskUser: ""',
+    f"{GROUP}.podSecurityContext.runAsNonRoot=true": f'set {GROUP}.taskUser: ""',
+    f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each its own serviceAccount.name",
     "tls.enabled=false": "tls: was replaced by security",
     f"{GROUP}.replica=1": "replica",
     f"{GROUP}.env[0].name=A": f"use {GROUP}.extraEnv",
@@ -348,6 +372,56 @@ def test_a_group_is_merged_over_the_default_one(installed: Manifests, tmp_path: 
     assert ("ServiceAccount", pod["serviceAccountName"]) in installed.objects
     assert installed.objects["StatefulSet", "test-executor-spare"]["spec"]["replicas"] == 0
     assert ("StatefulSet", "test-executor-unused") not in installed.objects
+
+
+@pytest.mark.parametrize("helm", HELMS)
+def test_values_of_a_group_win_against_inherited_ones(
+    helm: str, rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    manifests = Manifests(rendered[helm, "overrides"][1])
+    pod = manifests.pod("StatefulSet", "test-executor-g")
+    budget = manifests.objects["PodDisruptionBudget", "test-executor-g"]["spec"]
+    account = manifests.objects["ServiceAccount", pod["serviceAccountName"]]["metadata"]
+
+    assert (budget.get("minAvailable"), budget["maxUnavailable"]) == (None, 2)
+    assert (account["name"], account["annotations"]) == ("test-executor-g", {"role": "other"})
+    assert pod["nodeSelector"] == {"os": "linux"}
+    assert executor_settings(manifests, "test-executor-g", tmp_path).labels == {"group": "g"}
+
+
+def test_overrides_keep_what_pods_need(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "overrides"][1])
+    master, executor = (manifests.pod("StatefulSet", f"test-{name}") for name in ("server-master", "executor"))
+    capabilities = executor["containers"][0]["securityContext"]["capabilities"]
+    probe = master["containers"][0]["readinessProbe"]
+
+    assert capabilities == {"add": ["CHOWN", "KILL", "SETGID", "SETUID", "SYS_PTRACE"], "drop": ["ALL"]}
+    assert probe["httpGet"] == {"path": "/healthz", "port": "http", "scheme": "HTTPS"}
+    assert [one["emptyDir"] for one in master["volumes"] if one["name"] == "tmp"] == [{"medium": "Memory"}]
+
+
+def test_suspended_backups_start_no_job(rendered: dict[tuple[str, str], Output]):
+    objects = Manifests(rendered["helm4", "overrides"][1]).objects
+    assert [name for kind, name in objects if kind == "Job"] == ["test-secrets"]
+
+
+def test_the_hook_deletes_no_secret_with_a_common_name(rendered: dict[tuple[str, str], Output]):
+    assert Manifests(rendered["helm4", "everything"][1]).secrets().keys() == {"test-secrets-hook-input"}
+
+
+def test_the_notes_warn_of_unreadable_tokens_and_missing_metrics():
+    def warnings(settings: str) -> str:
+        done = run(tool("helm4"), "install", "test", CHART, "--dry-run=client", "--set", settings)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.partition("\nNOTES:")[2].partition("WARNING")[2]
+
+    settings = (
+        f"{ACCOUNT},{SCALED},executor.autoscaling.kind=hpa,results.acceptReruns=true,prometheusRule.enabled=true"
+    )
+    text = warnings(settings)
+    assert 'set executor.taskUser: ""' in text
+    assert "need the metrics of masters: prometheusRule, executor.autoscaling" in text
+    assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true")
 
 
 def test_the_default_group_can_be_switched_off(rendered: dict[tuple[str, str], Output]):

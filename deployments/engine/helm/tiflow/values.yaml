@@ -76,6 +76,7 @@ serverMaster:
     limits: {memory: 2Gi}
   extraEnv: []
   envFrom: []
+  # A volume named tmp replaces the emptyDir at /tmp.
   extraVolumes: []
   extraVolumeMounts: []
   initContainers: []
@@ -117,16 +118,18 @@ executor:
   slots: 0
   # User of the image that runs the tasks. The executor then runs as root with four capabilities, which the Pod Security
   # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor and can read its key
-  # and the join token.
+  # and the join token. Tasks also need "" to read the tokens of a service account, as for AWS or Azure.
   taskUser: tiflow-task
-  # Labels by which jobs select executors. The chart adds group=NAME.
+  # Labels by which jobs select executors. Values are texts without commas; quote numbers. The chart adds group=NAME.
   labels: {}
   # What an executor offers to tasks, for example {gpu: 2, memory: 6GiB}. Default: the limits of the container;
   # nvidia.com/gpu becomes gpu.
   taskResources: {}
   # Tasks inherit the variables of extraEnv, those of envFrom with a prefix, and these names or patterns, such as AWS_*.
+  # For the AWS_* of a service account, see taskUser.
   passEnv: []
-  # Additional settings (TOML, see conf/executor.toml). The chart sets addresses, join, data-dir and [security].
+  # Additional settings (TOML, see conf/executor.toml). The chart sets addresses, join, data-dir, slots,
+  # drain-timeout and [security].
   config: ""
   logLevel: info
   storage:
@@ -168,7 +171,8 @@ executor:
       serverAddress: ""
 
 # Further groups, each with its own StatefulSet. A group has the keys of `executor`: maps are merged over those of
-# `executor`, and lists replace them.
+# `executor`, and lists replace them. null removes a key of nodeSelector, labels, taskResources, limits or requests.
+# With its own serviceAccount.create, a group does not inherit the name of the account.
 executorGroups: {}
   # gpu:
   #   replicas: 2
@@ -213,6 +217,7 @@ backup:
   enabled: false
   schedule: "17 * * * *"
   keep: 48
+  # true: also no first backup. A new claim may then stay unbound, which blocks `helm install --wait`.
   suspend: false
   activeDeadlineSeconds: 3000
   successfulJobsHistoryLimit: 1

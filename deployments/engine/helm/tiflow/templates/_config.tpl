@@ -78,6 +78,21 @@ token-file = "/keys/token"
 {{- end }}
 {{- end }}
 
+{{/* The part of a TOML text before its first table. */}}
+{{- define "tiflow.topLevel" -}}{{ regexSplit `(?m)^\s*\[` . 2 | first }}{{- end }}
+
+{{/* (key, config, settings): TOML allows a setting only once. `settings` has those of the chart, and the value for each. */}}
+{{- define "tiflow.refuseSettings" -}}
+{{- $key := index . 0 }}
+{{- $config := index . 1 }}
+{{- range $setting, $value := index . 2 }}
+{{- $isKey := regexMatch (printf `(?m)^\s*["']?%s["']?\s*[=.]` $setting) (include "tiflow.topLevel" $config) }}
+{{- if or $isKey (regexMatch (printf `(?m)^\s*\[+\s*%s\s*[].]` $setting) $config) }}
+{{- fail (printf "%s.config: the chart sets %s; remove it%s" $key $setting (empty $value | ternary "" (print ", and use the value " $value))) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "tiflow.resultsToml" -}}
 {{- with .Values.results.store }}
 [results]

@@ -23,9 +23,18 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- if or .repository .tag }}{{ $_ := set $values.image "digest" (.digest | default "") }}{{ end }}
 {{- end }}
 
-{{- /* with null, a group removes a limit or a request of `executor` */}}
-{{- range $amounts := pick ($values.resources | default dict) "limits" "requests" }}
-{{- range $key, $amount := $amounts }}{{ if kindIs "invalid" $amount }}{{ $_ := unset $amounts $key }}{{ end }}{{ end }}
+{{- if not $isDefault }}
+{{- /* inherited keys that would win against those of the group */}}
+{{- $budget := $own.podDisruptionBudget | default dict }}
+{{- if or (hasKey $own "maxUnavailable") (hasKey $budget "maxUnavailable") }}
+{{- $_ := set $values "podDisruptionBudget" (mergeOverwrite (omit $values.podDisruptionBudget "minAvailable" "maxUnavailable") $budget) }}
+{{- end }}
+{{- if ($own.serviceAccount).create }}{{ $_ := set $values.serviceAccount "name" ($own.serviceAccount.name | default "") }}{{ end }}
+{{- end }}
+
+{{- /* with null, a group removes a key of `executor` */}}
+{{- range list $values.labels $values.taskResources ($values.resources).limits ($values.resources).requests }}
+{{- include "tiflow.removeNulls" . }}
 {{- end }}
 {{- $limits := ($values.resources).limits | default dict }}
 {{- $offered := dict }}
@@ -52,7 +61,7 @@ The enabled groups of executors, by name: the values of `executor` with those of
 {{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
 {{- $unit := regexFind "[a-zA-Z]+$" (toString .) }}
 {{- if and $unit (not (hasKey $units $unit)) }}
-{{- fail (printf "resources.limits: %v has an unknown unit; use one of %s" . (keys $units | sortAlpha | join ", ")) }}
+{{- fail (printf "resources: %v has an unknown unit; use one of %s" . (keys $units | sortAlpha | join ", ")) }}
 {{- end }}
 {{- mulf (trimSuffix $unit (toString .)) (get $units $unit | default 1) }}
 {{- end }}

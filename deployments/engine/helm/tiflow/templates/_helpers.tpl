@@ -51,6 +51,11 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{/* Changes the map that it gets, and renders nothing. */}}
+{{- define "tiflow.removeNulls" -}}
+{{- range $key, $value := . }}{{ if kindIs "invalid" $value }}{{ $_ := unset $ $key }}{{ end }}{{ end }}
+{{- end }}
+
 {{/* (root, image): `image` is a text, or has registry, repository, tag and digest. */}}
 {{- define "tiflow.image" -}}
 {{- $image := index . 1 }}

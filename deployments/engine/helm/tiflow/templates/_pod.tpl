@@ -25,10 +25,18 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
   "terminationMessagePolicy" "FallbackToLogsOnError"
   "securityContext" (dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")))
   ) $base.container }}
+{{- $needed := $container.securityContext.capabilities.add }}
 {{- $_ := mergeOverwrite $container.securityContext ($values.containerSecurityContext | default dict) }}
+{{- if $needed }}
+{{- $capabilities := $container.securityContext.capabilities | default dict }}
+{{- $_ := set $container.securityContext "capabilities" (set $capabilities "add" (concat $needed ($capabilities.add | default list) | uniq)) }}
+{{- end }}
 {{- $env := $container.env | default list }}
 {{- $mounts := append ($container.volumeMounts | default list) (dict "name" "tmp" "mountPath" "/tmp") }}
 {{- $volumes := append (($base.spec).volumes | default list) (dict "name" "tmp" "emptyDir" dict) }}
+{{- /* a volume named tmp, or a mount at /tmp, replaces that of the chart */}}
+{{- range $values.extraVolumes }}{{ if eq .name "tmp" }}{{ $volumes = initial $volumes }}{{ end }}{{ end }}
+{{- range $values.extraVolumeMounts }}{{ if eq (toString .mountPath) "/tmp" }}{{ $mounts = initial $mounts }}{{ end }}{{ end }}
 {{- if and $base.token (not $all.security.insecure) }}
 {{- /* tasks must not read the token of their executor */}}
 {{- $mode := eq $base.token "join" | ternary 0400 0440 }}
@@ -52,7 +60,10 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- range $key := list "startupProbe" "livenessProbe" "readinessProbe" }}
 {{- with get $values $key }}
 {{- $probe := get $container $key }}
-{{- if pick . "exec" "grpc" "httpGet" "tcpSocket" }}{{ $probe = omit $probe "exec" "httpGet" "tcpSocket" }}{{ end }}
+{{- /* a probe has one kind of check */}}
+{{- range $kind, $_ := pick . "exec" "grpc" "httpGet" "tcpSocket" }}
+{{- if not (hasKey $probe $kind) }}{{ $probe = omit $probe "exec" "httpGet" "tcpSocket" }}{{ end }}
+{{- end }}
 {{- $_ := set $container $key (mergeOverwrite $probe (omit . "enabled")) }}
 {{- if not (dig "enabled" true .) }}{{ $_ := unset $container $key }}{{ end }}
 {{- end }}
@@ -68,6 +79,8 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $preference)) }}
 {{- end }}
 {{- range $kind, $rules := $values.affinity | default $all.affinity }}{{ $_ := set $affinity $kind $rules }}{{ end }}
+{{- $nodeSelector := $values.nodeSelector | default $all.nodeSelector }}
+{{- include "tiflow.removeNulls" $nodeSelector }}
 {{- $spread := list }}
 {{- range $values.topologySpreadConstraints }}
 {{- $spread = append $spread (hasKey . "labelSelector" | ternary . (set (deepCopy .) "labelSelector" $selector)) }}
@@ -92,7 +105,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
   "imagePullSecrets" (uniq $pullSecrets)
   "affinity" $affinity
   "topologySpreadConstraints" $spread
-  "nodeSelector" ($values.nodeSelector | default $all.nodeSelector)
+  "nodeSelector" $nodeSelector
   "tolerations" ($values.tolerations | default $all.tolerations)
   "priorityClassName" ($values.priorityClassName | default $all.priorityClassName)
   "runtimeClassName" $values.runtimeClassName

@@ -18,6 +18,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {{- include "tiflow.metadata" (dict "root" $ "name" $name "component" "backup" "labels" .storage.labels "annotations" $annotations) | nindent 2 }}
 spec: {{- include "tiflow.claim" (list $ .storage) | nindent 2 }}
+{{- if not .suspend }}
 ---
 # The first backup. Most storage classes bind a volume only when a pod uses it, and `helm install --wait` waits for that.
 # Kubernetes cannot change a Job, so its name depends on its spec.
@@ -25,6 +26,7 @@ apiVersion: batch/v1
 kind: Job
 metadata: {{- include "tiflow.metadata" (dict "root" $ "name" (printf "%s-%s" $name (sha256sum $job | trunc 8)) "component" "backup") | nindent 2 }}
 spec: {{- $job | nindent 2 }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -19,7 +19,8 @@ One Secret per purpose: a node can read all keys of each Secret that one of its 
 {{- if $wanted }}
 {{- $name := printf "%s-secrets" (include "tiflow.fullname" .) }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- $metadata := include "tiflow.metadata" (dict "root" . "name" $name "component" "secrets" "annotations" (merge (dict "helm.sh/hook-weight" "-2") $hook)) }}
+{{- $early := dict "root" . "name" $name "component" "secrets" "annotations" (merge (dict "helm.sh/hook-weight" "-2") $hook) }}
+{{- $metadata := include "tiflow.metadata" $early }}
 {{- $hasPassword := and $wanted.mysql (or $mysql.password $mysql.rootPassword) }}
 apiVersion: v1
 kind: ServiceAccount
@@ -45,10 +46,10 @@ subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}
 {{- if $hasPassword }}
 ---
-# The one password of MySQL that is in the values.
+# The one password of MySQL that is in the values. Helm deletes any Secret with this name, so it must be a rare one.
 apiVersion: v1
 kind: Secret
-metadata: {{- $metadata | nindent 2 }}
+metadata: {{- include "tiflow.metadata" (merge (dict "name" (print $name "-hook-input")) $early) | nindent 2 }}
 stringData:
   MYSQL_PASSWORD: {{ quote $mysql.password }}
   MYSQL_ROOT_PASSWORD: {{ quote $mysql.rootPassword }}
@@ -83,7 +84,7 @@ container:
     - {name: ACCOUNT_DIR, value: /var/run/secrets/kubernetes.io/serviceaccount}
   {{- if .hasPassword }}
   envFrom:
-    - secretRef: {name: {{ .name }}}
+    - secretRef: {name: {{ .name }}-hook-input}
   {{- end }}
 spec:
   restartPolicy: Never

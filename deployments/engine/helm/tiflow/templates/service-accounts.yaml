@@ -7,7 +7,14 @@
 {{- $accounts := dict }}
 {{- range $components }}
 {{- if (.values.serviceAccount).create }}
-{{- $_ := merge $accounts (dict (include "tiflow.serviceAccountName" (set . "root" $)) (deepCopy .values.serviceAccount)) }}
+{{- $name := include "tiflow.serviceAccountName" (set . "root" $) }}
+{{- $_ := merge $accounts (dict $name (deepCopy .values.serviceAccount)) }}
+{{- range $key, $value := .values.serviceAccount.annotations }}
+{{- $first := dig $name "annotations" $key $value $accounts }}
+{{- if ne $first $value }}
+{{- fail (printf "serviceAccount.annotations.%s is both %q and %q for the account %s; give each its own serviceAccount.name" $key $first $value $name) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- range $name, $account := $accounts }}

@@ -30,6 +30,9 @@
 {{- fail (printf "metadata.mysql.existingSecret = %s: this Secret has the passwords; remove password and rootPassword" .existingSecret) }}
 {{- end }}
 {{- end }}
+{{- if and .Values.metadata.externalUrlSecret .Values.metadata.mysql.enabled }}
+{{- fail (printf "metadata.externalUrlSecret = %s: masters would use the MySQL of the chart instead; set metadata.mysql.enabled = false" .Values.metadata.externalUrlSecret) }}
+{{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.hosts) }}
 {{- fail "ingress.hosts is empty: masters answer only to names that they know; add one, such as tiflow.example.org" }}
 {{- end }}
@@ -40,12 +43,54 @@
 {{- fail "executorGroups.default: this name is taken; set the values of the default group in executor" }}
 {{- end }}
 
+{{- $masterConfig := .Values.serverMaster.config | default "" }}
+{{- include "tiflow.refuseSettings" (list "serverMaster" $masterConfig (dict "http-addr" "" "data-dir" "" "security" "security")) }}
+{{- if and (regexMatch `(?m)^\s*http\s*[=.]` (include "tiflow.topLevel" $masterConfig)) (not (contains "allowed-hosts" $masterConfig)) }}
+{{- fail "serverMaster.config: the chart adds allowed-hosts to http; write these settings below a line [http]" }}
+{{- end }}
+
 {{- $masters := include "tiflow.masters" . }}
 {{- $statefulSets := list $masters }}
-{{- range include "tiflow.groups" . | fromYaml }}
+{{- range $group := include "tiflow.groups" . | fromYaml }}
 {{- $statefulSets = append $statefulSets .name }}
+{{- $key := .key }}
+{{- include "tiflow.refuseSettings" (list .key .config (dict
+  "data-dir" ""
+  "security" "security"
+  "slots" (printf "%s.slots" .key)
+  "drain-timeout" (printf "%s.%s" .key (.autoscaling.enabled | ternary "autoscaling.drainSeconds" "terminationGracePeriodSeconds")))) }}
+
+{{- range $name, $value := .labels }}
+{{- if not (regexMatch `^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$` $name) }}
+{{- fail (printf "%s.labels: the name %q must be 1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit; rename the label" $key $name) }}
+{{- end }}
+{{- if not (kindIs "string" $value) }}
+{{- fail (printf "%s.labels.%s = %s: must be a text, because YAML changes values such as 1.10; put it in quotes, or use --set-string" $key $name (toJson $value)) }}
+{{- end }}
+{{- if not (regexMatch `^[^,\pC]{0,256}$` $value) }}
+{{- fail (printf "%s.labels.%s = %q: must be at most 256 printable characters without a comma; use one label for each value" $key $name $value) }}
+{{- end }}
+{{- end }}
+
+{{- $resources := .resources | default dict }}
+{{- range $name, $limit := pick ($resources.limits | default dict) "cpu" "memory" "ephemeral-storage" }}
+{{- $request := get ($resources.requests | default dict) $name | default 0 }}
+{{- if gt (include "tiflow.quantity" $request | float64) (include "tiflow.quantity" $limit | float64) }}
+{{- fail (printf "%s.resources.limits.%s = %s: is less than the request, which is %s; lower %[1]s.resources.requests.%[2]s, too" $key $name (toJson $limit) (toJson $request)) }}
+{{- end }}
+{{- end }}
+
+{{- if .taskUser }}
+{{- range $name := list "runAsUser" "runAsNonRoot" }}
+{{- $context := hasKey ($group.containerSecurityContext | default dict) $name | ternary "containerSecurityContext" "podSecurityContext" }}
+{{- with get (get $group $context | default dict) $name }}
+{{- fail (printf `%s.%s.%s = %s: only root can start tasks as %s; remove it, or set %[1]s.taskUser: ""` $key $context $name (toJson .) $group.taskUser) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- $own := dig .group dict ($.Values.executorGroups | default dict) }}
-{{- $label := dig "labels" "group" .labels.group $own | toString }}
+{{- $label := ($own.labels).group | default .labels.group | toString }}
 {{- if and (ne $label .group) (or $own .autoscaling.enabled) }}
 {{- fail (printf "%s.labels.group = %s: this label is the name of the group; use another key" .key $label) }}
 {{- end }}
@@ -59,6 +104,9 @@
 {{- fail (printf "results.store = %s: sets the store of all pods; remove [results] from serverMaster.config and %s.config" $.Values.results.store .key) }}
 {{- end }}
 {{- if .autoscaling.enabled }}
+{{- if regexMatch (printf `(?m)^\s*\[?\s*executor-groups\."?%s"?\s*[].=]` .group) $masterConfig }}
+{{- fail (printf "serverMaster.config: the chart sets [executor-groups.%s]; remove it, and use slots, labels and taskResources of %s" .group .key) }}
+{{- end }}
 {{- if not .slots }}
 {{- fail (printf "%s.slots = 0: autoscaling must know the size of an executor; set %[1]s.slots or %[1]s.resources.limits.cpu" .key) }}
 {{- end }}
