@@ -63,7 +63,7 @@ class Site:
 def documented(heading: str) -> list[str]:
     """Return the blocks of commands in a section of docs/release.md."""
     section = (REPOSITORY / "docs/release.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```shell\n(.*?)```", section, re.DOTALL)
+    return re.findall(r"```console\n(.*?)```", section, re.DOTALL)
 
 
 def new_key(path: Path) -> None:

@@ -145,7 +145,10 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
     service = SimpleNamespace(leader=leader)
     feed = SimpleNamespace(subscribers=0, resets=0)
-    monitoring = Monitoring(raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks_ms=dict)
+    clocks = SimpleNamespace(offsets_ms=dict)
+    monitoring = Monitoring(
+        raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks=clocks, executor_groups=()
+    )
     await raft.start()
     with cProfile.Profile() as profile:
         text = await monitoring.scrape()
