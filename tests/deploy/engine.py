@@ -6,7 +6,9 @@ be reached, the base images are built from Debian packages.
 
 import os
 import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,6 +44,18 @@ class Failed(Exception):
 
 class Impossible(Exception):
     """The tests cannot run on this machine."""
+
+
+def set_time_limit(within_s: int) -> None:
+    """Raise exceptions for the time limit (0: none) and for signals, so that the caller cleans up in any case."""
+
+    def give_up(*_: object) -> None:
+        raise Impossible(f"the tests did not finish within {within_s} s")
+
+    signal.signal(signal.SIGALRM, give_up)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit(1))
+    signal.alarm(within_s)
 
 
 class Docker:

@@ -19,7 +19,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.deploy.closed import check_keys_are_private, check_strangers_are_refused
-from tests.deploy.engine import COMPOSE, IMAGE, PROMETHEUS_IMAGE, Docker, Failed, Impossible, base_images, engine, log
+from tests.deploy.engine import (
+    COMPOSE,
+    IMAGE,
+    PROMETHEUS_IMAGE,
+    Docker,
+    Failed,
+    Impossible,
+    base_images,
+    engine,
+    log,
+    set_time_limit,
+)
 from tests.deploy.manifests import Manifests
 from tests.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
 from tests.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
@@ -322,24 +333,13 @@ def _remove_files() -> None:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _set_time_limit(within_s: int) -> None:
-    """Raise exceptions for the time limit and for SIGTERM, so that the engine is stopped in any case."""
-
-    def give_up(*_: object) -> None:
-        raise Impossible(f"the tests did not finish within {within_s} s")
-
-    signal.signal(signal.SIGALRM, give_up)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    signal.alarm(within_s)
-
-
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.deploy.live")
     parser.add_argument("--where-possible", action="store_true")
     parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
     parser.add_argument("--only", choices=STEPS)
     options = parser.parse_args(argv)
-    _set_time_limit(options.within)
+    set_time_limit(options.within)
     _remove_files()
     MARKS.mkdir(parents=True)
     MARKS.chmod(0o1777)

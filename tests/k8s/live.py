@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.deploy.engine import DIRECTORY, Failed, Impossible, log
+from tests.deploy.engine import DIRECTORY, Failed, Impossible, log, set_time_limit
 from tests.deploy.tools import REPOSITORY, TOOLS
 from tests.k8s.images import save_images
 from tests.k8s.release import CHART, HERE, TIMEOUT, Release
@@ -85,18 +85,6 @@ def run_steps(release: Release) -> int:
     return 0
 
 
-def _set_time_limit(within_s: int) -> None:
-    """Raise exceptions for the time limit and for signals, so that the cluster is removed in any case."""
-
-    def give_up(*_: object) -> None:
-        raise Impossible(f"the tests did not finish within {within_s} s")
-
-    signal.signal(signal.SIGALRM, give_up)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: sys.exit(1))
-    signal.alarm(within_s)
-
-
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.k8s.live", description=__doc__.splitlines()[0])
     mode = parser.add_mutually_exclusive_group()
@@ -110,7 +98,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
 
 def main(argv: Sequence[str]) -> int:
     options = _parse(argv)
-    _set_time_limit(options.within)
+    set_time_limit(options.within)
     try:
         with ExitStack() as stack:
             if options.existing and not shutil.which("kubectl"):

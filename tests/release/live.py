@@ -23,7 +23,7 @@ import yaml
 
 from scripts import release
 from scripts.release import MACHINES, PIP, PYTHONS, sha256
-from tests.deploy.engine import Failed, Impossible, log
+from tests.deploy.engine import Failed, Impossible, log, set_time_limit
 from tests.deploy.tools import REPOSITORY, TOOLS
 from tests.release import machine
 from tests.release.machine import HERE, Command, needed, run, try_run
@@ -320,13 +320,7 @@ def main() -> int:
     parser.add_argument("--where-possible", action="store_true")
     parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
     options = parser.parse_args()
-
-    def too_slow(*_: object) -> None:
-        raise Impossible(f"this machine did not finish within {options.within} s")
-
-    signal.signal(signal.SIGALRM, too_slow)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    signal.alarm(options.within)
+    set_time_limit(options.within)
     began_s, passed = time.monotonic(), 0
     try:
         with ExitStack() as stack:

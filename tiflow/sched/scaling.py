@@ -167,4 +167,4 @@ def _rank(group: ExecutorGroup, spec: GroupSpec) -> tuple[int, int]:
 
 
 def _round_up(share: float) -> int:
-    return ceil(round(share, 6))  # ten times 1/10 must not be 2
+    return ceil(round(share, 6))  # twenty times 1/10 must not be 3

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import DrainExecutor, ExpireExecutor, PlaceTasks, PutSchedule, SetProject
+from tiflow.sched.commands import DrainExecutor, ExpireExecutor, Place, PlaceTasks, PutSchedule, SetProject, SubmitJob
 from tiflow.sched.model import Executor
 from tiflow.sched.plan import plan
 from tiflow.sched.scaling import ITEMS_LEAD_MS, RETRY_LEAD_MS, Demands, GroupLoad
-from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 GROUPS = parse_executor_groups(
     {
@@ -108,6 +108,26 @@ def test_running_tasks_are_measured_by_their_executors_and_not_by_the_settings()
         cluster.place(job, executor, index, index + 1)
 
     assert wanted(cluster) == {"cpu": 2}
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(1_000, 1), (2_000, 2)])
+def test_a_group_shrinks_only_if_its_job_masters_fit_into_any_free_slot(cpu: int, expected: int):
+    cluster = Cluster()
+    master = GroupSpec("master", Framework("copy"), retry=POLICY, resources={"cpu": cpu})
+    for ordinal in range(2):
+        job = cluster.apply(SubmitJob(JobSpec(f"j{ordinal}", (master,), open=True), str(ordinal), cluster.now_ms))
+        executor = start(cluster, "cpu", ordinal)
+        cluster.apply(PlaceTasks((Place(job.uid, "master", 0, 1, 1, executor.uid, executor.incarnation),)))
+
+    assert wanted(cluster) == {"cpu": expected}
+
+
+def test_rounding_errors_add_no_executor():
+    cluster = Cluster()
+    for number in range(20):
+        cluster.submit(f"j{number}", selectors=(Selector("zone", values=("eu",)),))
+
+    assert wanted(cluster) == {"eu": 2}
 
 
 def test_an_executor_starts_before_a_schedule_must_list_its_items():
