@@ -17,8 +17,9 @@ from tests.deploy.api_server import api_server
 from tests.deploy.manifests import Manifests
 from tests.deploy.tools import ENGINE, run, tool
 from tiflow import chaos
+from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
 from tiflow.config.executor_groups import parse_executor_groups
-from tiflow.config.settings import PASS_ENV, ExecutorConfig, MasterConfig, load_executor, load_master
+from tiflow.config.master import MasterConfig, load_master
 from tiflow.master.access.identity import Identity
 from tiflow.rpc.tls import MASTER_HOST
 from tiflow.security import tokens

@@ -140,7 +140,7 @@ def restore(
       tiflow raft restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240
     """
-    from tiflow.config.settings import load_master
+    from tiflow.config.master import load_master
     from tiflow.master.storage import backup_file
 
     # checks the arguments

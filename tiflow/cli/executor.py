@@ -52,7 +52,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
     """
     if ctx.invoked_subcommand is not None:
         return 0
-    from tiflow.config.settings import load_executor
+    from tiflow.config.executor import load_executor
 
     settings = load_executor(config, **overrides)
     # not earlier: the guardian must be forked before gRPC is loaded

@@ -68,7 +68,7 @@ def master(
       tiflow master --config conf/master.toml --addr 0.0.0.0:10240 --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240 --ca-path ca.pem --ca-key-path ca-key.pem
     """
-    from tiflow.config.settings import load_master
+    from tiflow.config.master import load_master
     from tiflow.config.timings import timings
 
     settings = load_master(config, **overrides)

@@ -129,7 +129,7 @@ def _engine(config: str | None, url: str | None) -> "Iterator[sa.Engine]":
     """Open the database. Its errors become TiflowErrors."""
     import sqlalchemy as sa
 
-    from tiflow.config.settings import load_master
+    from tiflow.config.master import load_master
     from tiflow.errors import InvalidArgument
     from tiflow.meta import schema
     from tiflow.meta.tables import open_engine

@@ -7,7 +7,7 @@ from tiflow.toml import Where
 from tiflow.values import parse_duration_ms, show_duration
 
 if TYPE_CHECKING:
-    from tiflow.config.settings import MasterConfig, RaftSettings
+    from tiflow.config.master import MasterConfig, RaftSettings
 
 VOTE_RETRY_MS = 300
 TTL_PER_STRETCH = 4  #: see `tiflow.master.leases`; part of the session protocol

@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
-from tiflow.config.settings import LimitsConfig
+from tiflow.config.executor import LimitsConfig
 from tiflow.exec import capacity, disk, procs, task_user
 from tiflow.values import show_bytes
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 
 import structlog
 
-from tiflow.config.settings import RetentionConfig
+from tiflow.config.executor import RetentionConfig
 from tiflow.exec import logs
 
 CHECK_S = 0.5

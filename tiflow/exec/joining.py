@@ -8,8 +8,8 @@ from pathlib import Path
 
 import structlog
 
+from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import JOINED
-from tiflow.config.settings import ExecutorConfig
 from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.certificates import public_key_of

@@ -21,7 +21,8 @@ from msgspec.structs import asdict, replace
 
 from tiflow import __version__, eventloop
 from tiflow import log as logging_setup
-from tiflow.config.settings import ExecutorConfig, check_executor, prepare_data_dir
+from tiflow.config.executor import ExecutorConfig, check_executor
+from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition
 from tiflow.exec import capacity, cgroups, procs, sandbox, task_user
 from tiflow.exec.agent import Agent

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from tiflow import shared_store
-from tiflow.config.settings import ExecutorConfig
+from tiflow.config.executor import ExecutorConfig
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
 from tiflow.exec import layout, logs, outputs, task_user
 from tiflow.exec.attempts import AttemptStore

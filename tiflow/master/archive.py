@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import structlog
 
 from tiflow.clock import Clock
-from tiflow.config.settings import MetadataConfig
+from tiflow.config.master import MetadataConfig
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
 from tiflow.master.checkpoints import CheckpointService
 from tiflow.master.metadata import StateSource

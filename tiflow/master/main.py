@@ -17,7 +17,8 @@ from tiflow import connections, eventloop
 from tiflow import log as logging_setup
 from tiflow.clock import SystemClock
 from tiflow.config.executor_groups import parse_executor_groups
-from tiflow.config.settings import MasterConfig, metadata_warning, prepare_data_dir
+from tiflow.config.master import MasterConfig, metadata_warning
+from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
 from tiflow.master.access.audit import Audit, AuditService

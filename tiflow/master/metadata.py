@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.config.settings import MasterConfig
+from tiflow.config.master import MasterConfig
 from tiflow.master.views import pack_info
 from tiflow.meta.job_records import JobRecord
 from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion

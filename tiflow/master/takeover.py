@@ -8,7 +8,7 @@ import sqlalchemy as sa
 import structlog
 from msgspec import MsgspecError, msgpack
 
-from tiflow.config.settings import MasterConfig
+from tiflow.config.master import MasterConfig
 from tiflow.errors import FailedPrecondition, Rejected, Unavailable
 from tiflow.master.metadata import metadata_url
 from tiflow.master.proposer import Proposer

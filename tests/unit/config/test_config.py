@@ -8,7 +8,9 @@ import pytest
 
 from tiflow.cli.executor import executor
 from tiflow.cli.master import master
-from tiflow.config.settings import load_executor, load_master, metadata_warning, prepare_data_dir
+from tiflow.config.executor import load_executor
+from tiflow.config.master import load_master, metadata_warning
+from tiflow.config.settings import prepare_data_dir
 from tiflow.config.timings import timings, worst_election_ms
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import DEFAULT_RETRY, RetryPolicy

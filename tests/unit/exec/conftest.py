@@ -24,7 +24,7 @@ from tests.unit.exec.fake_leader import FakeLeader, eventually
 
 _START = """
 import sys, msgspec
-from tiflow.config.settings import ExecutorConfig
+from tiflow.config.executor import ExecutorConfig
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
 try:

@@ -148,7 +148,7 @@ def test_a_cgroup_that_cannot_be_divided_is_refused_with_a_reason(kernel, files,
 
 
 def test_a_directory_that_is_not_a_cgroup_is_refused(tmp_path):
-    from tiflow.config.settings import ExecutorConfig, LimitsConfig, check_executor
+    from tiflow.config.executor import ExecutorConfig, LimitsConfig, check_executor
     from tiflow.exec.main import _cgroups
 
     config = ExecutorConfig(join=("localhost:1",), limits=LimitsConfig(cgroup=str(tmp_path)))

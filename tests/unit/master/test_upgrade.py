@@ -2,7 +2,7 @@
 
 import pytest
 
-from tiflow.config.settings import load_master
+from tiflow.config.master import load_master
 from tiflow.errors import InvalidArgument
 from tiflow.spec.upgrade import pending_upgrade
 from tiflow.spec.views import MasterInfo, UpgradeInfo

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tiflow.config.settings import MasterConfig
+from tiflow.config.master import MasterConfig
 from tiflow.errors import InvalidArgument
 from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tls import Credentials, Tls

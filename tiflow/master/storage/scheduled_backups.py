@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import structlog
 
 from tiflow.clock import Clock
-from tiflow.config.settings import MasterConfig
+from tiflow.config.master import MasterConfig
 from tiflow.errors import NoSpace
 from tiflow.master.storage import backup_file
 

@@ -11,7 +11,7 @@ import structlog
 from msgspec import msgpack
 
 from tiflow.clock import Clock
-from tiflow.config.settings import MasterConfig
+from tiflow.config.master import MasterConfig
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,

@@ -1,0 +1,250 @@
+"""The settings of an executor."""
+
+import re
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.config.executor_groups import SLOTS_MAX
+from tiflow.config.security import (
+    ExecutorSecurity,
+    SecretsConfig,
+    check_executor_security,
+)
+from tiflow.config.settings import (
+    SHARED_OVERRIDES,
+    YEAR_MS,
+    LogConfig,
+    ResultsConfig,
+    check_addresses,
+    check_log,
+    load_settings,
+)
+from tiflow.errors import InvalidArgument
+from tiflow.shared_store import check_url
+from tiflow.spec.model import TYPE_CHARS_MAX
+from tiflow.spec.parse import check_label, parse_labels, parse_resources
+from tiflow.spec.rules import ID_CHARS, ID_WORDS
+from tiflow.spec.validate import check_resources
+from tiflow.toml import Where
+from tiflow.values import (
+    normal_address,
+    parse_bytes,
+    parse_duration_ms,
+    parse_pairs,
+    show,
+    show_bytes,
+    split_commas,
+)
+
+#: environment variables that tasks inherit from the executor: names or glob patterns
+PASS_ENV = (
+    "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
+    "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
+)  # fmt: skip
+SANDBOX_LEVELS = ("basic", "off")
+_OVERRIDES = SHARED_OVERRIDES | {
+    "http_addr": "http-addr",
+    "sandbox_user": "sandbox.user",
+    "token_file": "security.token-file",
+    "join": "join",
+    "slots": "slots",
+    "labels": "labels",
+    "resources": "resources",
+    "job_types": "job-types",
+}
+
+
+class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The worker processes that run `python` tasks, one per slot."""
+
+    preload: tuple[str, ...] = ()  #: modules that each worker process imports before its first task
+    tasks_max: int = 100_000  #: tasks after which a worker process is recycled; 0: unlimited
+    growth_max: str = "512MiB"  #: growth of the resident memory after which a worker process is recycled
+
+    @property
+    def growth_bytes_max(self) -> int:
+        return parse_bytes(self.growth_max, "worker.growth-max")
+
+
+class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """How long logs are kept. Results are kept until their job is deleted."""
+
+    logs_age: str = "168h"  #: maximum age of the newest output of a job
+    logs_size: str = "10GiB"  #: maximum size of all logs; those of the jobs with the oldest output are deleted first
+    disk_reserve: str = "64MiB"  #: free disk space below which an executor accepts no new tasks
+
+    @property
+    def logs_age_s(self) -> float:
+        return parse_duration_ms(self.logs_age, "retention.logs-age", 1_000, YEAR_MS) / 1_000
+
+    @property
+    def logs_bytes_max(self) -> int:
+        return parse_bytes(self.logs_size, "retention.logs-size", 1 << 20)
+
+    @property
+    def disk_reserve_bytes(self) -> int:
+        return parse_bytes(self.disk_reserve, "retention.disk-reserve", 0, 1 << 40)
+
+
+class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """Resource limits of attempts."""
+
+    #: where to create a cgroup (version 2) for each attempt: "auto": below the executor's own cgroup, if permitted;
+    #: "off": only limits of single processes; or the path of a cgroup that the executor may use
+    cgroup: str = "auto"
+    #: maximum number of threads and processes per attempt; at most half of what the machine allows
+    threads: int = 10_000
+    disk: str = ""  #: maximum size of the files in the directory of an attempt; "": unlimited
+
+    @property
+    def disk_bytes(self) -> int:
+        return parse_bytes(self.disk, "limits.disk", 1 << 20) if self.disk else 0
+
+
+class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """Restrictions of tasks on the executor's machine."""
+
+    #: basic: tasks can only signal their own processes, if the kernel supports this; off: no restrictions
+    level: str = "basic"
+    user: str = ""  #: name of the user that runs tasks; "": the user of the executor
+
+
+class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    name: str = ""  #: name of this executor; "": that in its token or certificate, or else `address_name`
+    join: tuple[str, ...] = ()  #: host:port of one or more masters
+    addr: str = "127.0.0.1:10241"
+    advertise_addr: str = ""
+    http_addr: str = ""  #: address of /metrics, /healthz and /readyz; "": no HTTP server
+    data_dir: str = "./data/executor"
+    slots: int = 0  #: number of tasks that run concurrently; 0: the number of cores
+    drain_timeout: str = "10s"  #: time that running tasks have to finish after SIGTERM; then they are handed back
+    labels: dict[str, str] = {}
+    resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
+    log_bytes_max: int = 64 << 20  #: maximum size of stdout and of stderr per attempt; only the newest output is kept
+    result_bytes_max: int = 256 << 20  #: maximum size of one result
+    pass_env: tuple[str, ...] = PASS_ENV  #: environment variables that tasks inherit from the executor; ["*"]: all
+    env: dict[str, str] = {}  #: additional environment variables of tasks
+    job_types: dict[str, str] = {}  #: job types in addition to the installed ones: name = "module:Class"
+    worker: WorkerConfig = WorkerConfig()
+    limits: LimitsConfig = LimitsConfig()
+    sandbox: SandboxConfig = SandboxConfig()
+    retention: RetentionConfig = RetentionConfig()
+    results: ResultsConfig = ResultsConfig()
+    security: ExecutorSecurity = ExecutorSecurity()
+    secrets: SecretsConfig = SecretsConfig()
+    log: LogConfig = LogConfig()
+
+    @property
+    def address_name(self) -> str:
+        """The advertise address with a dash instead of the colon."""
+        return re.sub(r"[:\[\]]+", "-", self.advertise_addr or self.addr).strip("-")
+
+    @property
+    def drain_timeout_s(self) -> float:
+        return parse_duration_ms(self.drain_timeout, "drain-timeout", 0, YEAR_MS) / 1_000
+
+    @property
+    def capacity(self) -> dict[str, int]:
+        """The `resources`, with cpu in thousandths of a core, memory in bytes, and others in whole units."""
+        return parse_resources(self.resources, "resources")
+
+
+def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
+    """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
+    slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
+    token_file, sandbox_user, http_addr."""
+    if overrides.get("labels"):
+        overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
+    if overrides.get("resources"):
+        overrides["resources"] = parse_pairs(split_commas(overrides["resources"]), "--resources", "gpu=2")
+    if overrides.get("job_types"):
+        pairs = split_commas(overrides["job_types"])
+        overrides["job_types"] = parse_pairs(pairs, "--job-types", "primes=primes:Primes")
+    config, where = load_settings(path, ExecutorConfig, overrides, _OVERRIDES)
+    return check_executor(config, where)
+
+
+def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig:
+    """Validate the settings; see `check_master`."""
+    addr, advertise_addr = check_addresses(config.addr, config.advertise_addr, where)
+    join = tuple(dict.fromkeys(normal_address(master, where("join")) for master in config.join))
+    if not join:
+        raise InvalidArgument(
+            'join is empty; name at least one master, with --join HOST:10240 or join = ["HOST:10240"] in the file'
+        )
+    if advertise_addr in join:
+        raise InvalidArgument(
+            f"{where('join')} = {advertise_addr}: is this executor's own address; use that of a master (usually port "
+            "10240)"
+        )
+    if not 0 <= config.slots <= SLOTS_MAX:
+        raise InvalidArgument(
+            f"{where('slots')} = {config.slots}: must be between 0 (the number of cores) and {SLOTS_MAX}"
+        )
+    check_resources(parse_resources(config.resources, where("resources")), where("resources"))
+    for key, value, least in (
+        ("log-bytes-max", config.log_bytes_max, 64 << 10),
+        ("result-bytes-max", config.result_bytes_max, 1 << 10),
+    ):
+        if not least <= value <= 1 << 40:
+            raise InvalidArgument(
+                f"{where(key)} = {value}: must be between {least} ({show_bytes(least)}) and {1 << 40} (1 TiB)"
+            )
+    if not config.data_dir:
+        raise InvalidArgument(f"{where('data-dir')} is empty; set the directory for this executor's results")
+    if config.results.store:
+        check_url(config.results.store, where("results.store"))
+    config = replace(config, addr=addr, advertise_addr=advertise_addr, join=join)
+    if not re.fullmatch(ID_CHARS, name := config.name or config.address_name):
+        raise InvalidArgument(f"{where('name')} = {show(name)}: must be {ID_WORDS}")
+    for label, text in config.labels.items():
+        check_label(label, text, where("labels"))
+    _check_tasks(config, where)
+    http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
+    check_executor_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, join, where)
+    check_log(config.log, where)
+    return replace(config, http_addr=http_addr)
+
+
+def _check_tasks(config: ExecutorConfig, where: Where) -> None:
+    worker, retention = config.worker, config.retention
+    for module in worker.preload:
+        if not all(part.isidentifier() for part in module.split(".")):
+            raise InvalidArgument(
+                f'{where("worker.preload")} = {show(module)}: must be the name of a module, for example "json"'
+            )
+    if worker.tasks_max < 0:
+        raise InvalidArgument(f"{where('worker.tasks-max')} = {worker.tasks_max}: must be 0 (unlimited) or more")
+    if config.limits.cgroup not in ("auto", "off") and not config.limits.cgroup.startswith("/"):
+        raise InvalidArgument(
+            f'{where("limits.cgroup")} = {show(config.limits.cgroup)}: must be "auto", "off", or the path of a '
+            'cgroup, for example "/sys/fs/cgroup/tiflow"'
+        )
+    if config.limits.threads < 1:
+        raise InvalidArgument(f"{where('limits.threads')} = {config.limits.threads}: must be at least 1")
+    if config.sandbox.level not in SANDBOX_LEVELS:
+        raise InvalidArgument(
+            f"{where('sandbox.level')} = {show(config.sandbox.level)}: must be one of {', '.join(SANDBOX_LEVELS)}"
+        )
+    if config.limits.disk:
+        parse_bytes(config.limits.disk, where("limits.disk"), 1 << 20)
+    for name, entry in config.job_types.items():
+        if not re.fullmatch(ID_CHARS, name) or len(name) > TYPE_CHARS_MAX:
+            raise InvalidArgument(
+                f"{where('job-types')}: {show(name)}: must be 1 to {TYPE_CHARS_MAX} letters, digits, '.', '_' or "
+                "'-', beginning with a letter or digit"
+            )
+        if not re.fullmatch(r"\w+(\.\w+)*:\w+", entry):
+            raise InvalidArgument(
+                f'{where("job-types")}.{name} = {show(entry)}: must be MODULE:CLASS, for example "ourjobs.tail:Tail"'
+            )
+    parse_duration_ms(config.drain_timeout, where("drain-timeout"), 0, YEAR_MS)
+    parse_bytes(worker.growth_max, where("worker.growth-max"), 1 << 20)
+    parse_duration_ms(retention.logs_age, where("retention.logs-age"), 1_000, YEAR_MS)
+    parse_bytes(retention.logs_size, where("retention.logs-size"), 1 << 20)
+    parse_bytes(retention.disk_reserve, where("retention.disk-reserve"), 0, 1 << 40)
+    for name, value in config.env.items():
+        if not name or "=" in name or "\0" in name + value:
+            raise InvalidArgument(f"{where('env')}: {show(name)} cannot be an environment variable")

@@ -1,0 +1,316 @@
+"""The settings of a master."""
+
+import re
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.config.executor_groups import parse_executor_groups
+from tiflow.config.security import (
+    AuditConfig,
+    MasterSecurity,
+    check_master_security,
+)
+from tiflow.config.settings import (
+    SHARED_OVERRIDES,
+    YEAR_MS,
+    LogConfig,
+    ResultsConfig,
+    check_addresses,
+    check_log,
+    load_settings,
+)
+from tiflow.config.timings import check_timings
+from tiflow.errors import InvalidArgument
+from tiflow.shared_store import check_is_url, check_url
+from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
+from tiflow.toml import Where
+from tiflow.values import (
+    normal_address,
+    parse_address,
+    parse_duration_ms,
+    show,
+)
+
+DISK_RESERVE_BYTES_MAX = 1 << 40
+RETENTION_MS_MAX = 3_650 * 86_400_000
+MASTERS_MAX = 7
+_OVERRIDES = SHARED_OVERRIDES | {
+    "http_addr": "http-addr",
+    "ca_key_path": "security.ca-key-path",
+    "tokens": "security.tokens",
+    "peers": "raft.peers",
+    "raft_port": "raft.port",
+    "finalize_after": "raft.finalize-after",
+    "metadata_url": "metadata.url",
+}
+
+
+class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    #: host:port of all masters, including this one; empty: a single master
+    peers: tuple[str, ...] = ()
+    port: int = 0  #: port for the log connections of the other masters; 0: any free port
+    heartbeat: str = "100ms"
+    election_timeout_min: str = "500ms"
+    election_timeout_max: str = "1s"
+    leader_fallback: str = "1s"
+    snapshot_entries: int = 50_000
+    #: free disk space below which this master accepts no new work and transfers the leadership
+    disk_reserve_bytes: int = 64 << 20
+    finalize_after: str = "24h"  #: time after which an upgrade of all masters is final, or "never"
+
+    @property
+    def finalize_after_ms(self) -> int | None:
+        return _finalize_after_ms(self.finalize_after, "raft.finalize-after")
+
+    @property
+    def heartbeat_ms(self) -> int:
+        return parse_duration_ms(self.heartbeat, "raft.heartbeat")
+
+    @property
+    def election_timeout_min_ms(self) -> int:
+        return parse_duration_ms(self.election_timeout_min, "raft.election-timeout-min")
+
+    @property
+    def election_timeout_max_ms(self) -> int:
+        return parse_duration_ms(self.election_timeout_max, "raft.election-timeout-max")
+
+    @property
+    def leader_fallback_ms(self) -> int:
+        return parse_duration_ms(self.leader_fallback, "raft.leader-fallback")
+
+
+class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
+    retention: str = "5m"  #: how long finished jobs stay in memory; after that, they are archived
+    #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
+    on_lost_data: str = "refuse"
+
+    @property
+    def retention_ms(self) -> int:
+        return parse_duration_ms(self.retention, "metadata.retention", 0, RETENTION_MS_MAX)
+
+
+class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
+    every: str = "1h"
+    keep: int = 48  #: number of backups; older ones are deleted
+
+    @property
+    def every_ms(self) -> int:
+        return parse_duration_ms(self.every, "backup.every", 1_000, RETENTION_MS_MAX)
+
+
+class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    endpoint: str = ""  #: URL of a receiver of OTLP over HTTP; "": no traces
+    share: float = 0.01  #: part of the attempts that is traced
+
+
+class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The default retry policy of tasks."""
+
+    initial_interval: str = "1s"  #: pause between the first failure and the second attempt
+    multiplier: float = 1.2  #: factor by which each further pause grows
+    max_interval: str = "5m"  #: maximum pause
+    max_try_time: int = 3  #: maximum number of attempts of a task, including the first
+    reset_interval: str = "0s"  #: an attempt that ran at least this long before it failed resets the count; 0s: never
+
+    def policy(self) -> RetryPolicy:
+        return RetryPolicy(
+            attempts=self.max_try_time,
+            backoff_s=parse_duration_ms(self.initial_interval, "job-backoff.initial-interval", 0) / 1_000,
+            backoff_multiplier=self.multiplier,
+            backoff_max_s=parse_duration_ms(self.max_interval, "job-backoff.max-interval", 0) / 1_000,
+            backoff_reset_s=parse_duration_ms(self.reset_interval, "job-backoff.reset-interval", 0, YEAR_MS) / 1_000,
+        )
+
+
+class HttpConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    #: host names by which clients may call the REST API, besides localhost and those of the masters
+    allowed_hosts: tuple[str, ...] = ()
+    metrics_addr: str = ""  #: a second address, with only health and metrics; "": none
+    cluster_name: str = ""  #: shown on each page of the dashboard
+
+
+class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    name: str = ""  #: name of this master; "": the advertise address
+    addr: str = "127.0.0.1:10240"
+    advertise_addr: str = ""  #: address at which others reach this master; "": addr
+    http_addr: str = "127.0.0.1:10250"  #: address of the HTTP server; "": no HTTP server
+    data_dir: str = "./data/master"
+    keepalive_ttl: str = "5s"
+    keepalive_interval: str = "500ms"
+    keepalive_stretch_max: str = "6s"
+    raft: RaftSettings = RaftSettings()
+    http: HttpConfig = HttpConfig()
+    job_backoff: BackoffConfig = BackoffConfig()
+    metadata: MetadataConfig = MetadataConfig()
+    backup: BackupConfig = BackupConfig()
+    traces: TracesConfig = TracesConfig()
+    results: ResultsConfig = ResultsConfig()
+    executor_groups: dict[str, Any] = {}  #: see `parse_executor_groups`
+    security: MasterSecurity = MasterSecurity()
+    audit: AuditConfig = AuditConfig()
+    log: LogConfig = LogConfig()
+
+    @property
+    def keepalive_ttl_ms(self) -> int:
+        return parse_duration_ms(self.keepalive_ttl, "keepalive-ttl")
+
+    @property
+    def keepalive_interval_ms(self) -> int:
+        return parse_duration_ms(self.keepalive_interval, "keepalive-interval")
+
+    @property
+    def keepalive_stretch_max_ms(self) -> int:
+        return parse_duration_ms(self.keepalive_stretch_max, "keepalive-stretch-max", 0)
+
+
+def load_master(path: str | None, **overrides: Any) -> MasterConfig:
+    """Read the settings of a master. `path` None means defaults only.
+
+    `overrides` replace settings of the file unless they are None: name, addr, advertise_addr, http_addr, data_dir,
+    peers, raft_port, finalize_after, metadata_url, log_level, log_file, insecure, ca_path, cert_path, key_path. A
+    list may be given as a comma-separated string, or as a sequence of such strings.
+    """
+    if overrides.get("tokens"):
+        overrides["tokens"] = [_parse_token_option(text) for text in overrides["tokens"]]
+    config, where = load_settings(path, MasterConfig, overrides, _OVERRIDES)
+    return check_master(config, where)
+
+
+def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
+    """Validate the settings, normalize addresses, and fill in defaults that depend on other settings."""
+    addr, advertise_addr = check_addresses(config.addr, config.advertise_addr, where)
+    http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
+    name = _check_name(config.name or advertise_addr, where)
+    peers = tuple(normal_address(peer, where("raft.peers")) for peer in config.raft.peers)
+    _check_peers(peers, advertise_addr, where)
+    check_master_security(config.security, {"addr": addr, "http-addr": http_addr}, peers, where)
+    check_log(config.log, where)
+    if config.results.store:  # masters do not open it, so they need no package for its protocol
+        check_is_url(config.results.store, where("results.store"))
+    if config.http.metrics_addr:
+        normal_address(config.http.metrics_addr, where("http.metrics-addr"))
+    for host in config.http.allowed_hosts:
+        if not re.fullmatch(r"[\w.-]+", host):
+            raise InvalidArgument(
+                f"{where('http.allowed-hosts')} = {show(host)}: must be a host name, without scheme, port or wildcard"
+            )
+    if config.http_addr and http_addr == addr:
+        raise InvalidArgument(f"{where('http-addr')} = {http_addr}: is also the address of addr; use another port")
+    if not config.data_dir:
+        raise InvalidArgument(f"{where('data-dir')} is empty; set the directory for this master's log")
+    if not 100 <= config.raft.snapshot_entries <= 10_000_000:
+        raise InvalidArgument(
+            f"{where('raft.snapshot-entries')} = {config.raft.snapshot_entries}: must be between 100 and 10000000"
+        )
+    taken = [int(address.rpartition(":")[2]) for address in (addr, http_addr) if address]
+    if not 0 <= config.raft.port <= 65_535 or config.raft.port in taken:
+        raise InvalidArgument(
+            f"{where('raft.port')} = {config.raft.port}: must be between 0 (any free port) and 65535, and not the "
+            "port of addr or http-addr"
+        )
+    if not 0 <= config.raft.disk_reserve_bytes <= DISK_RESERVE_BYTES_MAX:
+        raise InvalidArgument(
+            f"{where('raft.disk-reserve-bytes')} = {config.raft.disk_reserve_bytes}: "
+            f"must be between 0 and {DISK_RESERVE_BYTES_MAX}"
+        )
+    checked = replace(
+        config,
+        name=name,
+        addr=addr,
+        advertise_addr=advertise_addr,
+        http_addr=http_addr,
+        raft=replace(config.raft, peers=peers),
+    )
+    check_timings(checked, where)
+    _finalize_after_ms(config.raft.finalize_after, where("raft.finalize-after"))
+    _check_backoff(config.job_backoff, where)
+    parse_executor_groups(config.executor_groups, where)
+    parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
+    parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
+    if not 0 < config.traces.share <= 1:
+        raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
+    if (url := config.traces.endpoint) and not re.fullmatch(r"https?://[^/\s]\S*", url):
+        raise InvalidArgument(
+            f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
+        )
+    if config.backup.keep < 1:
+        raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
+    if "://" in config.backup.to:
+        check_url(config.backup.to, where("backup.to"))
+    if (choice := config.metadata.on_lost_data) not in ("refuse", "restore"):
+        raise InvalidArgument(f"{where('metadata.on-lost-data')} = {show(choice)}: must be one of refuse, restore")
+    return checked
+
+
+def metadata_warning(config: MasterConfig) -> str | None:
+    """Return a warning if each master would keep its metadata in its own file, else None."""
+    peers = config.raft.peers
+    hosts = {parse_address(peer, "raft.peers")[0] for peer in peers}
+    if len(hosts) <= 1 or not config.metadata.url.startswith("sqlite"):
+        return None
+    return (
+        f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts: jobs lose their history and their "
+        "checkpoints if the leader changes; run `tiflow metadata move --to masters`, and remove the setting"
+    )
+
+
+def _finalize_after_ms(text: str, key: str) -> int | None:
+    try:
+        return None if text == "never" else parse_duration_ms(text, key, 0, RETENTION_MS_MAX)
+    except InvalidArgument as error:
+        raise InvalidArgument(f'{error}, or "never"') from None
+
+
+def _parse_token_option(text: str) -> dict[str, str]:
+    parts = text.split(":", 2)
+    if len(parts) < 3:  # without the text, which may be a token
+        raise InvalidArgument("--tokens: must be NAME:ROLE:FILE, for example prometheus:metrics:/etc/metrics-token")
+    return dict(zip(("name", "role", "file"), parts, strict=True))
+
+
+def _check_name(name: str, where: Where) -> str:
+    # colons and brackets are allowed because the default name is the address
+    if not re.fullmatch(r"[A-Za-z0-9\[][A-Za-z0-9._:\[\]-]{0,127}", name):
+        raise InvalidArgument(
+            f"{where('name')} = {show(name)}: must be 1 to 128 letters, digits, '.', '_', ':' or '-', beginning with "
+            "a letter or digit"
+        )
+    return name
+
+
+def _check_peers(peers: tuple[str, ...], advertise_addr: str, where: Where) -> None:
+    if not peers:
+        return
+    key, listed = where("raft.peers"), ", ".join(peers)
+    for position, peer in enumerate(peers):
+        if peer in peers[:position]:
+            raise InvalidArgument(f"{key} = {listed}: {peer} is listed twice; list each master once")
+    if advertise_addr not in peers:
+        raise InvalidArgument(
+            f"{key} = {listed}: does not contain this master's own advertise-addr {advertise_addr}; list the "
+            "advertise-addr of every master, including this one"
+        )
+    if len(peers) % 2 == 0 or len(peers) > MASTERS_MAX:
+        raise InvalidArgument(
+            f"{key} = {listed}: must list 1, 3, 5 or 7 masters, got {len(peers)} (an even number tolerates no more "
+            "failures than one master less)"
+        )
+
+
+def _check_backoff(backoff: BackoffConfig, where: Where) -> None:
+    for key, text, most_ms in (
+        ("initial-interval", backoff.initial_interval, 3_600_000),
+        ("max-interval", backoff.max_interval, 86_400_000),
+        ("reset-interval", backoff.reset_interval, 30 * 86_400_000),
+    ):
+        parse_duration_ms(text, where(f"job-backoff.{key}"), 0, most_ms)
+    if not 1 <= backoff.multiplier <= 10:
+        raise InvalidArgument(f"{where('job-backoff.multiplier')} = {backoff.multiplier}: must be between 1 and 10")
+    if not 1 <= backoff.max_try_time <= ATTEMPTS_MAX:
+        raise InvalidArgument(
+            f"{where('job-backoff.max-try-time')} = {backoff.max_try_time}: must be between 1 and {ATTEMPTS_MAX}"
+        )
