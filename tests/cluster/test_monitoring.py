@@ -20,8 +20,8 @@ TOKEN = new_token()
 SUCCEEDED = 'tasks_ended_total{outcome="succeeded",project="default"}'
 
 
-def get(address: str, path: str) -> tuple[int, str]:
-    request = Request(f"http://{address}{path}", headers={"authorization": f"Bearer {TOKEN}"})
+def get(address: str, path: str, token: str = TOKEN) -> tuple[int, str]:
+    request = Request(f"http://{address}{path}", headers={"authorization": f"Bearer {token}"})
     try:
         response = build_opener(ProxyHandler({})).open(request, timeout=20)
     except HTTPError as error:
@@ -30,8 +30,19 @@ def get(address: str, path: str) -> tuple[int, str]:
         return response.status, response.read().decode()
 
 
+def scrape(address: str) -> str:
+    """A master that has just started does not know the token until it has applied the log, or found a leader."""
+
+    def once() -> str:
+        code, text = get(address, "/metrics")
+        assert code == 200, text
+        return text
+
+    return eventually(once)
+
+
 def metrics(address: str) -> dict[str, float]:
-    return samples(get(address, "/metrics")[1])
+    return samples(scrape(address))
 
 
 def total(cluster: Cluster, series: str) -> float:
@@ -84,9 +95,7 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     assert metrics(http[old])[SUCCEEDED] == 0
     assert total(cluster, "raft_leader_changes_total") >= 2
     client.raft_snapshot()
-    eventually(
-        lambda: check_names(get(http[cluster.wait_leader()], "/metrics")[1], get(executor, "/metrics")[1]) or 1
-    )
+    eventually(lambda: check_names(scrape(http[cluster.wait_leader()]), scrape(executor)) or 1)
 
     # the last follower never sees another term
     leader = cluster.wait_leader()
@@ -97,6 +106,8 @@ def test_monitoring_from_a_healthy_cluster_to_one_without_a_majority(new_cluster
     eventually(lambda: get(http[last], "/readyz")[0] == 503)
     assert metrics(http[last])["raft_has_leader"] == 0
     assert 'jobs{state="Created"}' not in metrics(http[last])
+    code, text = get(http[last], "/metrics", new_token())
+    assert (code, "admin-token" in text) == (503, True), text
     eventually(lambda: get(executor, "/readyz")[0] == 503 and metrics(executor)["executor_connected"] == 0)
     # the command must not wait for the normal timeout
     monkeypatch.setattr("tiflow.cli.cluster.connect", lambda _, timeout_s=3_600: cluster.client(timeout_s=timeout_s))

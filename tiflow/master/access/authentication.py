@@ -20,6 +20,10 @@ NO_PROOF = (
     "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
     "is in the file admin-token in the data directory of a master"
 )
+NO_LEADER_TO_ASK = (
+    "this master does not know the token, and no leader can be asked; try again, or use the token in the file "
+    "admin-token in its data directory"
+)
 _TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
 _UNVERIFIED = {
     "certificate": "your certificate has no role; renew it with `tiflow cert issue` and --role or --kind",
@@ -182,6 +186,8 @@ class Authenticator:
             return await self.ask_leader(token)
         except FailedPrecondition:  # the leader has an older release
             raise wrong_token() from None
+        except NotLeader:
+            raise Unavailable(NO_LEADER_TO_ASK) from None
         finally:
             self._questions -= 1
 
