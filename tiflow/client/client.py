@@ -257,8 +257,8 @@ class Client(JobMethods):
                 those that are defined in the script or in another function by value. Executors do not import the
                 script.
             items: Arguments for the calls. They and the return values can be of any type that can be pickled.
-            path: Directories to put in front of `sys.path` on the executors. Default: the directory that contains the
-                module of the function, or the current directory for a name.
+            path: Directories to put in front of `sys.path` on the executors. Default: those from which this
+                process imports, without those of Python and of installed packages; for a name, the current directory.
             options: See `TaskOptions`.
 
         Returns:

@@ -2,6 +2,7 @@
 
 import multiprocessing.process
 import os
+import site
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
@@ -93,17 +94,27 @@ def _reference(function: str | Callable[..., Any]) -> tuple[str, bytes, list[str
             return f"{module_name}:{name}", calls.dump_function(function), import_path()
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
+    return f"{module_name}:{name}", b"", import_path(_root_of(module_name))
+
+
+def _root_of(module_name: str) -> list[str]:
+    """Return the directory from which a module was imported. That of an editable package is not in sys.path."""
     file = getattr(sys.modules[module_name], "__file__", None)
     if not file:
-        return f"{module_name}:{name}", b"", []
+        return []
     depth = module_name.count(".") + (Path(file).name == "__init__.py")
-    return f"{module_name}:{name}", b"", [str(Path(file).resolve().parents[depth])]
+    return [str(Path(file).absolute().parents[depth])]
 
 
-def import_path() -> list[str]:
-    """Return the directories from which this process imports, except those of Python and of installed packages."""
-    installed = {os.path.abspath(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    found = [os.path.abspath(entry) for entry in sys.path if os.path.isdir(entry or ".")]
+def import_path(more: Sequence[str] = ()) -> list[str]:
+    """Return the directories from which this process imports, followed by `more`.
+
+    Those of Python and of installed packages are left out: they would hide the executor's own, which may belong to
+    another version of Python.
+    """
+    roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
+    installed = {os.path.abspath(root) for root in (*roots, *site.getsitepackages(), site.getusersitepackages())}
+    found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
     own = [entry for entry in found if not any(entry == root or entry.startswith(f"{root}/") for root in installed)]
     return list(dict.fromkeys(own))
 

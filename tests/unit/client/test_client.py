@@ -211,12 +211,17 @@ def test_missing_options_are_left_to_the_masters(client: Client, master: Any):
     assert (limited.groups[0].retry, limited.retries_max) == (RetryPolicy(final_exit_codes=(2, -9)), 0)
 
 
-def test_an_importable_function_is_sent_by_name_and_directory(client: Client, master: Any):
-    job = client.run_python(os.path.join, ["a"])
+@pytest.mark.parametrize(
+    ("function", "name"), [(os.path.join, "posixpath:join"), (math.floor, "math:floor"), (pytest.approx, ":approx")]
+)
+def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
+    client: Client, master: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, function: Any, name: str
+):
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *(one for one in sys.path if "python3" in one)])
 
-    python = master.specs[job.id].groups[0].work
-    assert (python.function, python.path) == ("posixpath:join", (os.path.dirname(os.__file__),))
-    assert client.run_python(math.floor, [1.5]), "a built-in module has no directory"
+    python = master.specs[client.run_python(function, ["a"]).id].groups[0].work
+
+    assert (python.function.endswith(name), python.pickled, python.path) == (True, b"", (str(tmp_path),))
 
 
 def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client, master: Any):
