@@ -466,7 +466,7 @@ def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
 
 def salvage_file(ended: list[Message]) -> int:
     """Return the descriptor of a file with ended commands for the reporter; they may not fit on its command line."""
-    fd = os.memfd_create("tiflow-ended", os.MFD_CLOEXEC)
+    fd = procs.memory_file("tiflow-ended")
     with os.fdopen(os.dup(fd), "wb") as file:
         file.write(json.dumps(ended).encode())
     return fd

@@ -132,7 +132,7 @@ class GuardianClient:
         if not secrets:
             self._send(message, fds)
             return
-        with open(os.memfd_create("tiflow-secrets", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+        with open(procs.memory_file("tiflow-secrets"), "wb", buffering=0) as file:
             file.write(marshal.dumps(dict(secrets)))
             self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
 

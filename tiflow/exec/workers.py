@@ -33,7 +33,7 @@ REFILL_S = 0.004  #: delay between starting a batch and forking clean processes,
 #: While jobs come less than RUSH_S apart, there are RUSH_EXTRA more clean processes: a new one is not ready in time.
 RUSH_S, RUSH_EXTRA = 0.03, 2
 WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can alternate in a slot
-FIXED_SIZE = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL  #: seals of the shared memory
+FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
 IDLE_S_MAX = 600.0  #: idle time after which a process is killed, in case the leader's `Ended` message was lost
 
 #: job uid, sys.path, limits, directory, secrets: only tasks with the same key share a worker process
@@ -75,9 +75,9 @@ class WorkerProcess:
         self._sending: asyncio.Task[None] | None = None
         self.sock, process_end = socket.socketpair()
         self.sock.setblocking(False)
-        memory_fd = os.memfd_create("tiflow-worker", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        memory_fd = procs.memory_file("tiflow-worker")
         os.ftruncate(memory_fd, worker.SHARED_BYTES)
-        fcntl.fcntl(memory_fd, fcntl.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
+        fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
         self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
         self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
         self.child_fds = [process_end.detach(), memory_fd]  #: for the guardian
