@@ -5,6 +5,7 @@ import asyncio
 import importlib
 import os
 import pickle
+import random
 import signal
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from tests.cluster.work import pooled
 from tests.cluster.work.pooled import notes, square
 from tiflow.client.pool import FETCH_AHEAD, BrokenPool, PoolExecutor, TaskFailed
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.rpc import api
 from tiflow.spec.model import RetryPolicy
 from tiflow.spec.python import calls, versions
 
@@ -620,6 +622,8 @@ def test_calls_run_only_on_executors_with_the_same_python_version(
         assert len(list(client.run_python(lambda i: i, range(300)).results())) == 300
         assert uids["other"] not in {ended.executor for ended in client.history(pool.id)}
     monkeypatch.setattr(versions, "PYTHON", "3.99")
+    with pytest.raises(FailedPrecondition, match=r"runs Python 3\.99"):
+        cluster.client().run_python(lambda i: i, [1])
     with pytest.raises(FailedPrecondition, match=rf"runs Python 3\.99, but the executors run {python}, 3\.7; "):
         client.executor()
 
@@ -687,8 +691,9 @@ def run_python(cluster: Cluster, *argv: str, input: str | None = None, cwd: Path
     return done.stdout
 
 
-def test_everyday_python_gives_the_same_results_as_in_a_process_pool(cluster: Cluster, tmp_path: Path):
-    script = str(REPOSITORY / "tests" / "cluster" / "work" / "everyday.py")
+@pytest.mark.parametrize("name", ["everyday.py", "identities.py"])
+def test_everyday_python_gives_the_same_results_as_in_a_process_pool(cluster: Cluster, tmp_path: Path, name: str):
+    script = str(REPOSITORY / "tests" / "cluster" / "work" / name)
 
     expected, found = (run_python(cluster, script, *args, cwd=tmp_path) for args in ((), (cluster.master_addrs,)))
 
@@ -722,16 +727,27 @@ CELLS = [
     "OFFSET = 100\nprint(pool.submit(half, 8).result(30))",
     "OFFSET = 200\nprint(pool.submit(half, 8).result(30))",  # the call uses the new value of the global
     "try:\n    pool.submit(half, 7).result(30)\nexcept Odd as error:\n    print('odd', error)",
+    "import functools\n@functools.cache\ndef offset():\n    return OFFSET",
+    "print(*set(pool.map(lambda _: offset(), range(20))))\nOFFSET = 300\noffset.cache_clear()",
+    "print(*set(pool.map(lambda _: offset(), range(20))))",
+    "Odd.__len__ = lambda self: 0\nprint(*set(pool.map(lambda _: bool(Odd()), range(20))))",
+    "try:\n    pool.submit(half, 7).result(30)\nexcept Odd as error:\n    print('false, but raised')",
+    "del Odd.__len__\nprint(*set(pool.map(lambda _: bool(Odd()), range(20))))",
+    "open('own.py', 'w').write('WORD = 1')\nimport own\nprint(*set(pool.map(lambda _: own.WORD, range(20))))",
+    "open('own.py', 'w').write('WORD = 22')\nos.utime('own.py', (1, 1))",
+    "print(*set(pool.map(lambda _: own.WORD, range(20))))",
 ]
 
 
-def test_a_pool_can_be_used_in_a_notebook(cluster: Cluster):
+def test_a_pool_can_be_used_in_a_notebook(cluster: Cluster, tmp_path: Path):
     """A notebook runs its cells one by one in __main__, which has no file."""
     notebook = (
         f"import __main__\nfor cell in {CELLS!r}:\n    exec(compile(cell, '<cell>', 'exec'), __main__.__dict__)\n"
     )
 
-    assert run_python(cluster, "-c", notebook).split("\n") == ["104", "204", "odd 7", ""]
+    shown = run_python(cluster, "-c", notebook, cwd=tmp_path).splitlines()
+
+    assert shown == ["104", "204", "odd 7", "200", "300", "False", "false, but raised", "True", "1", "22"]
 
 
 def test_worker_processes_have_the_main_module_of_a_script(cluster: Cluster, tmp_path: Path):
@@ -775,3 +791,110 @@ def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: Pool
     assert [future.result(LONG_S) for future in [pool.submit(pooled.Learner().learn, 1) for _ in range(20)]] == [
         1
     ] * 20
+
+
+def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: PoolExecutor):
+    def frames() -> Iterator[list[int]]:
+        frame = [0]
+        for frame[0] in range(3):
+            yield frame
+
+    assert list(pool.map(sum, frames())) == list(client.map(sum, frames())) == [0, 1, 2]
+
+
+def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
+    learners = [pooled.Learner(), pooled.Learner()]
+
+    assert list(client.map(learners.index, learners)) == [0, 1]
+
+
+def test_a_call_that_was_canceled_has_not_run(pool, hold, gate, tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(pool._job, "_mark_placed", lambda *_: None)  # the news is late
+    future = hold("a")
+    eventually(lambda: notes(tmp_path / "notes"))
+    was_canceled = future.cancel()
+    gate()
+    assert (was_canceled, future.result(LONG_S)) == (False, "a")
+
+
+def test_the_leader_confirms_a_repeated_cancellation(client: tiflow.Client):
+    with client.executor(selectors=["nowhere"]) as pool:
+        future: Any = pool.submit(abs, 1)
+        eventually(lambda: future.group and future.group.added.is_set())
+        client._masters.call(api.CancelTasks(pool._job._uid, future.group.name, 0, 1))  # its reply is lost
+        was_canceled = future.cancel()
+        pool.cancel(future, force=True)  # otherwise a failed test would hang
+    assert (was_canceled, future.cancelled()) == (True, True)
+
+
+def test_a_callback_that_exits_breaks_the_pool_instead_of_hanging(pool, hold, gate):
+    hold("a").add_done_callback(sys.exit)
+    gate()
+    with pytest.raises(BrokenPool, match="SystemExit"):
+        eventually(lambda: not pool.submit(abs, 1).result(LONG_S))
+    pool._job._cancel_job()
+
+
+def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_path: Path):
+    script = (
+        "import os, threading, tiflow\n"
+        "WORD = 'done'\n"
+        "def leave():\n"
+        "    os.go = threading.Event()\n"
+        "    os.left = threading.Thread(target=lambda: os.go.wait() and setattr(os, 'word', WORD))\n"
+        "    os.left.start()\n"
+        "def finish():\n"
+        "    if hasattr(os, 'left'):\n"
+        "        os.go.set(), os.left.join()\n"
+        "        return getattr(os, 'word', 'lost')\n"
+        "with tiflow.Client().executor() as pool:\n"
+        "    pool.submit(leave).result()\n"
+        "    while not (word := pool.submit(finish).result()):\n"
+        "        pool.submit(leave).result()\n"
+        "print(word)\n"
+    )
+
+    assert run_python(cluster, "-c", script) == "done\n"
+
+
+def test_a_generator_of_random_numbers_in_a_global_gets_a_warning(pool: PoolExecutor, monkeypatch):
+    main = vars(sys.modules["__main__"])
+    monkeypatch.setitem(main, "dice", random.Random())
+
+    with pytest.warns(RuntimeWarning, match="copy of the global dice"):
+        pool.submit(eval("lambda: dice.random()", main))
+
+
+def test_dask_sees_the_slots_of_the_cluster(client: tiflow.Client, monkeypatch):
+    monkeypatch.setattr(os, "cpu_count", lambda: 1)
+    with client.executor() as pool:
+        assert pool._max_workers == 2
+
+
+def test_relative_imports_of_a_script_refer_to_its_package(cluster: Cluster, tmp_path: Path):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/errors.py").write_text("WORD = 'own'")
+    (tmp_path / "app/main.py").write_text(
+        "import tiflow\n"
+        "def word():\n"
+        "    from .errors import WORD\n"
+        "    return WORD\n"
+        "print(tiflow.Client().run(word))\n"
+    )
+
+    assert run_python(cluster, "-m", "app.main", cwd=tmp_path) == "own\n"
+
+
+def test_the_files_through_which_dask_shuffles_are_refused():
+    with pytest.raises(pickle.PicklingError, match="shuffle='tasks'"):
+        calls.dumps([type("File", (), {"__module__": "partd.file"})()])
+
+
+def test_exceptions_keep_their_slots():
+    class Coded(Exception):
+        __slots__ = ("code",)
+
+        def __init__(self, code: int) -> None:
+            self.code = code
+
+    assert pickle.loads(calls.dumps(Coded(7))).code == 7

@@ -15,7 +15,6 @@ from tiflow.terminal import escape
 if TYPE_CHECKING:
     from tiflow.client.client import Client
 
-DEFAULT_MASTER_ADDRS = "127.0.0.1:10240"
 REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -44,7 +43,7 @@ def connect(master_addrs: str | None, timeout_s: float | None = None) -> "Client
 
     given = click.get_current_context().find_root().obj
     return Client(
-        master_addrs or given["master_addrs"] or DEFAULT_MASTER_ADDRS,
+        master_addrs or given["master_addrs"] or None,
         timeout_s=timeout_s or TIMEOUT_S,
         refused_s=REFUSED_S,
         token=read_token(given["token_file"], "--token-file") if given["token_file"] else "",

@@ -23,7 +23,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import DEFAULT_MASTER_ADDRS, echo, print_json, print_table
+from tiflow.cli.common import echo, print_json, print_table
+from tiflow.client.addresses import DEFAULT_ADDRESS, dev_addresses_path
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.security.files import write_file
@@ -242,7 +243,14 @@ class Cluster:
         for log in self._logs:
             log.close()
 
+    @property
+    def is_default(self) -> bool:
+        """Whether clients find this cluster without an address."""
+        return self.master_addrs.partition(",")[0] == DEFAULT_ADDRESS
+
     def write_tokens(self) -> None:
+        if self.is_default:  # so that clients outlive the first master
+            write_file(dev_addresses_path(), self.master_addrs.encode())
         page = f'<!doctype html><meta http-equiv="refresh" content="0; url={self.login_url}"><title>tiflow</title>\n'
         write_file(self.directory / LOGIN_PAGE, page.encode())
         write_file(self.directory / CURL_HEADER, f"Authorization: Bearer {self.token}\n".encode())
@@ -251,6 +259,8 @@ class Cluster:
         """Also remove those that the masters have saved for clients; one that was killed cannot do that."""
         for name in (LOGIN_PAGE, CURL_HEADER):
             (self.directory / name).unlink(missing_ok=True)
+        if self.is_default:
+            dev_addresses_path().unlink(missing_ok=True)
         for address in self.master_addrs.split(","):
             saved_token_path(address).unlink(missing_ok=True)
 
@@ -422,17 +432,14 @@ def _welcome(cluster: Cluster) -> None:
     )
     http = next(child.http for child in cluster.children if child.kind == "master")
     program = _program()
-    first = cluster.master_addrs.partition(",")[0]
     export = f"export TIFLOW_MASTER_ADDRS={cluster.master_addrs}"
     commands, also = [f"{program} executor list"], ""
     if Path("examples/wordcount.toml").exists():
         commands.append(f"{program} job run examples/wordcount.toml")
     commands.append(f"curl -H @{shlex.quote(str(cluster.directory / CURL_HEADER))} http://{http}/api/v1/jobs")
-    if first != DEFAULT_MASTER_ADDRS:
-        also = f"\nClients need these addresses, because no master has the default address, {DEFAULT_MASTER_ADDRS}.\n"
+    if not cluster.is_default:
+        also = f"\nClients need these addresses, because no master has the default address, {DEFAULT_ADDRESS}.\n"
         commands.insert(0, export)
-    elif first != cluster.master_addrs:
-        also = f"\nBy default clients use {first} only. To use all masters:\n\n    {export}\n"
     if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")
     lines = "\n".join(f"    {command}" for command in commands)

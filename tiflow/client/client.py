@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar, Unpack
 from msgspec.structs import replace
 
 from tiflow import ids
+from tiflow.client.addresses import default_addresses
 from tiflow.client.audit import Audit
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
@@ -30,7 +31,7 @@ from tiflow.client.pool import PoolExecutor
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
 from tiflow.client.secrets import Secrets
-from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking
+from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking, usable_slots
 from tiflow.client.tokens import Tokens
 from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
@@ -42,13 +43,12 @@ from tiflow.rpc.tls import Tls
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import command
-from tiflow.spec.model import MASTER_GROUP, JobSpec, Work, advertised
+from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
 from tiflow.spec.python import reducers
 from tiflow.spec.sources import with_items
 from tiflow.values import parse_addresses
 
-DEFAULT_MASTER_ADDRS = "127.0.0.1:10240"
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class Client(JobMethods):
 
     Args:
         master_addrs: Addresses of one or more masters, as "host:port,host:port" or a list. Default: the environment
-            variable TIFLOW_MASTER_ADDRS, which is set in every task, or 127.0.0.1:10240.
+            variable TIFLOW_MASTER_ADDRS, which is set in every task, or those of `tiflow dev`, or 127.0.0.1:10240.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
@@ -99,7 +99,7 @@ class Client(JobMethods):
         if not isinstance(token, str):  # without its value
             raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
         if master_addrs is None:
-            master_addrs = os.environ.get("TIFLOW_MASTER_ADDRS") or DEFAULT_MASTER_ADDRS
+            master_addrs = os.environ.get("TIFLOW_MASTER_ADDRS") or default_addresses()
         addresses = parse_addresses(master_addrs, "master_addrs")
         if not addresses:
             raise InvalidArgument("master_addrs is empty; write at least one address, for example 127.0.0.1:10240")
@@ -110,6 +110,7 @@ class Client(JobMethods):
         paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
         self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
         self._executors = ExecutorChannels(self._masters)
+        self._has_same_python = False  #: whether executors with this version of Python were seen
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
         self.projects = Projects(self._masters)  #: projects with their quotas; see `Projects`
@@ -333,6 +334,8 @@ class Client(JobMethods):
     def _run_tasks(self, work: Work, count: int, items: tuple[bytes, ...], options: dict[str, Any]) -> JobHandle:
         name = options.get("name", "main")
         group = group_spec(name, work, options, count=count, items=items, **outputs(options, current_directory()))
+        if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
+            self._has_same_python = usable_slots(self._masters, group.selectors) > 0
         fast = is_fast(options)
         job = self.submit(job_spec((group,), options))
         return JobHandle(self, job.id, job.uid, fast=True) if fast else job

@@ -17,15 +17,13 @@ from msgspec.structs import replace
 
 from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
 from tiflow.client.pool_job import BrokenPool, PoolFuture, PoolJob
-from tiflow.client.submission import check_imported, current_directory, import_path
-from tiflow.errors import FailedPrecondition, InvalidArgument, TaskFailed
-from tiflow.rpc.api import ListExecutors
+from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
+from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec, Selector
-from tiflow.spec.python import calls, versions
-from tiflow.spec.selectors import matches
+from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
+from tiflow.spec.python import calls, pickler, versions
 from tiflow.spec.validate import check_group
 
 __all__ = ["BrokenPool", "PoolExecutor", "PoolOptions", "TaskFailed"]
@@ -47,7 +45,7 @@ class PoolExecutor(Executor):
       not retried. `TaskFailed` means that a call has no outcome: its process crashed in each attempt that `retry`
       allows, or it exceeded `timeout_s`.
     * A call can run more than once if its executor is lost, or its result with it.
-    * `Future.cancel` only cancels calls that have not started. `cancel(future, force=True)` also stops running ones.
+    * `Future.cancel` asks the leader whether the call has started. `cancel(future, force=True)` also stops it then.
     * The pool is a job with the id `id`. It ends with `shutdown`, and fails if this process does not respond for
       `client_ttl_s`. Then all calls raise `BrokenPool`.
 
@@ -79,7 +77,9 @@ class PoolExecutor(Executor):
         template = _template(given)
         any_call = Call(functions=(b"any",), path=template.work.path)  # type: ignore[union-attr]
         check_group(replace(template, work=any_call, items=items_encode([None])))
-        _check_python(masters, template.selectors)
+        slots = usable_slots(masters, template.selectors)
+        #: as in the executors of the standard library; Dask submits only this many calls at a time
+        self._max_workers = max_workers or max(slots, os.cpu_count() or 1)
         self._job = PoolJob(
             masters,
             executors,
@@ -126,9 +126,9 @@ class PoolExecutor(Executor):
         end_s = None if timeout is None else timeout + time.monotonic()
         rows = zip(*iterables, strict=False)
         if chunksize == 1:
-            return _results(self._job.submit(fn, [(row, {}) for row in rows], wanted=False), end_s)
+            return _results(self._job.submit(fn, ((row, {}) for row in rows), wanted=False), end_s)
         chunks = iter(lambda: list(islice(rows, chunksize)), [])
-        futures = self._job.submit(partial(calls.call_each, fn), [((chunk,), {}) for chunk in chunks], wanted=False)
+        futures = self._job.submit(partial(calls.call_each, fn), (((chunk,), {}) for chunk in chunks), wanted=False)
         return (value for chunk in _results(futures, end_s) for value in chunk)
 
     def cancel(self, future: Future[Any], *, force: bool = False) -> bool:
@@ -184,20 +184,7 @@ def _initializer(function: Callable[..., object] | None, args: tuple[Any, ...]) 
         return b""
     if not callable(function):
         raise TypeError("initializer must be a callable")
-    return calls.dumps((function, args))
-
-
-def _check_python(masters: MasterChannel, selectors: tuple[Selector, ...]) -> None:
-    """Raise FailedPrecondition if all matching executors run another minor version of Python."""
-    listed = masters.call(ListExecutors())
-    others = tuple(selector for selector in selectors if selector.key != versions.LABEL)
-    found = {each.labels[versions.LABEL] for each in listed if each.state == "alive" and matches(others, each.labels)}
-    if found and versions.PYTHON not in found:
-        remote = ", ".join(sorted(found))
-        raise FailedPrecondition(
-            f"this process runs Python {versions.PYTHON}, but the executors run {remote}; the minor versions must be "
-            "the same"
-        )
+    return pickler.dump_for_call((function, args))[0]
 
 
 def _results(futures: list[PoolFuture], end_s: float | None) -> Generator[Any, None, None]:

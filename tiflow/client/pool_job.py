@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
+from tiflow.client.own_modules import OwnModules
 from tiflow.client.pool_output import ShownOutput, name_of
 from tiflow.clock import SystemClock
 from tiflow.errors import (
@@ -46,7 +47,7 @@ from tiflow.spec.model import (
     JobSpec,
     decode_results,
 )
-from tiflow.spec.python import calls, script
+from tiflow.spec.python import calls, pickler
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import Ended, JobInfo
 
@@ -63,6 +64,7 @@ FETCH_THREADS = 8
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
 RETRY_S = 0.1
 ABORT_S_MAX = 1.0  #: time limit for canceling the job, and for the end of each thread
+CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
 RERUN_PAUSE_S = 0.3  #: delay before a lost result is fetched again
 
 
@@ -79,6 +81,7 @@ class PoolFuture(Future[Any]):
         self.group: _Group | None = None  #: group of the call; None: not sent yet
         self.index = 0  #: index in the group
         self.claimed = False  #: whether a thread has taken over moving it out of `pending`
+        self.withheld = False  #: whether the call must not be sent, because it is being canceled
         self.wanted = True  #: whether a large result is fetched at once, and not only after `want`
         self.kept: Kept | None = None  #: location of a large result that is not wanted yet
         self.occupies_worker = False  #: whether the call counts toward `max_workers`
@@ -86,9 +89,11 @@ class PoolFuture(Future[Any]):
     def result(self, timeout: float | None = None) -> Any:
         self._wait(timeout)
         try:
+            if (error := super().exception(0)) is not None:  # Future ignores an exception whose truth value is false
+                raise error
             return super().result(0)
         finally:
-            del self  # as in the standard library: breaks a reference cycle with the raised exception
+            self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
@@ -102,16 +107,21 @@ class PoolFuture(Future[Any]):
                 super().exception(min(left_s, WAIT_S_MAX))
 
     def cancel(self) -> bool:
+        """Cancel the call. True means that it never runs, which only the leader knows of a call that was sent."""
+        return self.cancelled() or bool(self.job.cancel_waiting([self]))
+
+    def stop(self) -> bool:
+        """Cancel the call, and stop it if it is running. Return False if it has ended."""
+        return self._cancel_unless_running() or self.job.stop(self)
+
+    def _cancel_unless_running(self) -> bool:
+        """Cancel the call at once. It may have started without this process knowing it; then it is stopped."""
         if not super().cancel():
             return False
         if self.job.claim(self):
             self.set_running_or_notify_cancel()  # wakes waiting threads
             self.job.cancel_call(self)
         return True
-
-    def stop(self) -> bool:
-        """Cancel the call, and stop it if it is running. Return False if it has ended."""
-        return self.cancel() or self.job.stop(self)
 
     def want(self) -> None:
         """Fetch a large result, because it will be read soon."""
@@ -120,7 +130,7 @@ class PoolFuture(Future[Any]):
 
     def abandon(self) -> None:
         """Cancel the call, because its result will not be read."""
-        if not self.cancel() and self.kept is not None:
+        if not self._cancel_unless_running() and self.kept is not None:
             self.stop()
 
 
@@ -131,6 +141,7 @@ class _Group:
         self.name = name
         self.futures = dict(enumerate(futures))  #: index → future, of the calls that are not done
         self.bytes = bytes_
+        self.added = threading.Event()  #: set when the masters have the group
         self.started = 0  #: index up to which all calls were placed
 
 
@@ -166,7 +177,9 @@ class PoolJob:
         """
         self._fast = fast
         self._masters = masters
-        self._template = template
+        assert isinstance(template.work, Call)
+        self._template, self._work = template, template.work
+        self._own_modules = OwnModules(self._work.path)
         check_job(spec)
         with submission_token() as token:
             job = masters.call(api.SubmitJob(spec, token, SystemClock().now_ms(), own_task()))
@@ -224,24 +237,26 @@ class PoolJob:
         self._check_open()
         futures: list[PoolFuture] = []
         pending: list[_Pending] = []
-        pickled, name = b"", name_of(function)
+        pickled, name = None, name_of(function)
         for args, kwargs in arguments:
             future = PoolFuture(self)
             future.wanted = wanted
             futures.append(future)
             try:
-                pickled = pickled or calls.dump_function(function)
-                call = _Pending(pickled, calls.dump_arguments(args, kwargs), future, name)
+                pickled = pickled or calls.PickledFunction(function)
+                call = _Pending(pickled.pickled, pickled.dump_arguments(args, kwargs), future, name)
                 _check_size(call)
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
-                for note in script.describe_problem_globals(function):
+                for note in pickler.describe_problem_globals(function):
                     error.add_note(note)
                 future.claimed = True
                 future.set_exception(error)
             else:
                 pending.append(call)
+        if pickled is not None and pickled.used and not self._work.initializer:  # which may seed the generator
+            pickler.warn_of_generators(pickled.used)
         if not self._pending:  # these are the first calls of a group
-            self._main = script.dump_main()
+            self._main = pickler.dump_main()
         with self._changed:
             self._check_open()
             self._pending.extend(pending)
@@ -260,6 +275,34 @@ class PoolJob:
             first, future.claimed = not future.claimed, True
         return first
 
+    def cancel_waiting(self, futures: Iterable[PoolFuture]) -> list[PoolFuture]:
+        """Cancel those of the calls that have not started, and return them."""
+        canceled: list[PoolFuture] = []
+        sent: dict[tuple[str, int], PoolFuture] = {}
+        with self._lock:
+            for future in (future for future in futures if not future.claimed and not self._over):
+                if future.group is None:
+                    future.withheld = True
+                    canceled.append(future)
+                else:
+                    sent[future.group.name, future.index] = future
+        try:
+            for name, start, stop in _ranges(sorted(sent)):
+                for first, end in self._cancel_sent(sent[name, start], stop):
+                    canceled += (sent[name, index] for index in range(first, end))
+        except TiflowError:  # no outcome would follow if the leader has canceled them
+            for future in sent.values():
+                self.stop(future)
+        for future in canceled:
+            future.stop()
+        return canceled
+
+    def _cancel_sent(self, first: PoolFuture, stop: int) -> tuple[tuple[int, int], ...]:
+        group = first.group
+        if group is None or not group.added.wait(CANCEL_S_MAX):
+            raise Unavailable("the masters do not answer")
+        return self._masters.call(api.CancelTasks(self._uid, group.name, first.index, stop), timeout_s=CANCEL_S_MAX)
+
     def cancel_call(self, future: PoolFuture) -> None:
         """Cancel the call of a canceled future. If it was placed in the meantime, it is stopped."""
         with self._changed:
@@ -269,7 +312,9 @@ class PoolJob:
         self._clean_up(future)
 
     def stop(self, future: PoolFuture) -> bool:
-        """Stop a running call. Return False if its end is already known."""
+        """Stop a call that may be running. Return False if its end is already known."""
+        if not self._mark_running(future):
+            return False
         try:
             future.set_exception(CancelledError("the call was stopped while it ran"))
         except InvalidStateError:
@@ -297,8 +342,7 @@ class PoolJob:
 
     def cancel_all(self) -> None:
         """Cancel the calls that have not started."""
-        for future in self._open_futures():
-            future.cancel()
+        self.cancel_waiting(self._open_futures())
 
     def detach(self) -> None:
         """Disable the pool in a forked child, which does not have its threads. It continues in the parent."""
@@ -408,6 +452,7 @@ class PoolJob:
         self._number += 1
         reply = self._call(api.AddGroup(uid=self._uid, number=self._number, group=spec, drop=drop, waiter=own_task()))
         with self._lock:
+            self._groups[spec.name].added.set()
             self._droppable += reply.kept
             for name in set(drop).difference(reply.kept):
                 del self._groups[name]
@@ -428,7 +473,7 @@ class PoolJob:
             if items and size + more > CALL_BYTES_MAX:
                 break
             self._pending.popleft()
-            if call.future.cancelled():
+            if call.future.withheld or call.future.cancelled():
                 continue
             size += more
             items.append((functions.setdefault(call.function, len(functions)), call.arguments))
@@ -443,12 +488,10 @@ class PoolJob:
         for index, future in enumerate(futures):
             future.group, future.index, future.occupies_worker = group, index, True
         self._free -= len(futures)
-        work = self._template.work
-        assert isinstance(work, Call)
         return replace(
             self._template,
             name=group.name,
-            work=replace(work, functions=tuple(functions), main=self._main),
+            work=replace(self._work, functions=tuple(functions), main=self._main, path=self._own_modules.path()),
             count=len(items),
             items=items_encode(items),
         )
@@ -489,7 +532,7 @@ class PoolJob:
                     self._wait_for_masters(error)
         except NotFound:
             self._mark_broken(f"the job of the pool, {self.id}, was deleted")
-        except Exception as error:  # noqa: BLE001  otherwise the thread would end silently
+        except BaseException as error:  # noqa: BLE001  also SystemExit of a callback, which would end only this thread
             self._mark_broken(str(error) if isinstance(error, TiflowError) else f"{type(error).__name__}: {error}")
 
     def _read(self) -> None:
@@ -646,6 +689,8 @@ class PoolJob:
                 self._resolve(future, fetched)
         except Exception as error:  # noqa: BLE001  the future raises it
             self._resolve(future, error)
+        except BaseException as error:  # noqa: BLE001  of a callback, as in the reader
+            self._mark_broken(f"{type(error).__name__}: {error}")
         with self._lock:
             self._fetching -= 1
             self._fetching_bytes -= kept.size_bytes

@@ -6,19 +6,22 @@ import site
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from itertools import islice, starmap
 from pathlib import Path
 from typing import Any
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.framework.types import check_config
+from tiflow.rpc.api import ListExecutors
+from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.failures import describe
-from tiflow.spec.model import ITEMS_PER_BLOCK, Framework, JobSpec, Python
-from tiflow.spec.python import calls, running, script, versions
+from tiflow.spec.model import ITEMS_PER_BLOCK, Framework, JobSpec, Python, Selector
+from tiflow.spec.python import calls, pickler, running, versions
 from tiflow.spec.python.encoding import encode_plain
+from tiflow.spec.selectors import matches
 from tiflow.spec.validate import check_job
 
 
@@ -50,19 +53,29 @@ def python_work(
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     name, pickled, own_path = _reference(function)
-    by_value = bool(pickled)
-    source = iter(items)
+    dump = pickled.dump_item if pickled else lambda item: pickler.dump_for_call(item)[0]
+    by_value = pickled is not None
     blocks: list[bytes] = []
-    while block := list(islice(source, ITEMS_PER_BLOCK)):
-        data = encode_plain(block)
+
+    def encode(index: int, item: object) -> Raw:
+        nonlocal by_value
+        if (data := encode_plain(item)) is None:
+            by_value, data = True, _pickle_item(item, index, dump)
+        return Raw(data)
+
+    # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
+    is_complete, source = isinstance(items, Sequence), iter(items)
+    while True:
+        block: Iterable[Any] = islice(source, ITEMS_PER_BLOCK)
+        data = encode_plain(block := list(block)) if is_complete else None
         if data is None:
-            by_value = True
-            first = len(blocks) * ITEMS_PER_BLOCK
-            data = msgpack.encode([_encode_item(item, index) for index, item in enumerate(block, first)])
+            data = msgpack.encode(block := list(starmap(encode, enumerate(block, len(blocks) * ITEMS_PER_BLOCK))))
+        if not block:
+            break
         blocks.append(data)
-    work = Python(function=name, path=tuple(own_path if path is None else path), pickled=pickled)
+    work = Python(name, tuple(own_path if path is None else path), pickled.pickled if pickled else b"")
     if by_value:
-        work = replace(work, main=script.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+        work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     return work, tuple(blocks)
 
 
@@ -76,25 +89,27 @@ def unpacking(function: Callable[..., Any]) -> Callable[[Sequence[Any]], Any]:
     return call
 
 
-def _encode_item(item: object, index: int) -> Raw:
+def _pickle_item(item: object, index: int, dump: Callable[[object], bytes]) -> bytes:
     try:
-        return Raw(calls.encode(item))
+        return calls.encode(item, dump)
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"items[{index}] cannot be pickled: {describe(error)}") from error
 
 
-def _reference(function: str | Callable[..., Any]) -> tuple[str, bytes, list[str]]:
-    """Return (name, pickle, import directories) of a function. The pickle is b"" if the function can be imported."""
+def _reference(function: str | Callable[..., Any]) -> tuple[str, calls.PickledFunction | None, list[str]]:
+    """Return (name, pickle, import directories) of a function. There is no pickle if the function can be imported."""
     if isinstance(function, str):
-        return function, b"", [os.getcwd()]
+        return function, None, [os.getcwd()]
     name = getattr(function, "__qualname__", type(function).__qualname__)
     module_name = getattr(function, "__module__", None) or type(function).__module__
     if not calls.has_name(function):
         try:
-            return f"{module_name}:{name}", calls.dump_function(function), import_path()
+            pickled = calls.PickledFunction(function)
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
-    return f"{module_name}:{name}", b"", import_path(_root_of(module_name))
+        pickler.warn_of_generators(pickled.used)
+        return f"{module_name}:{name}", pickled, import_path()
+    return f"{module_name}:{name}", None, import_path(_root_of(module_name))
 
 
 def _root_of(module_name: str) -> list[str]:
@@ -117,6 +132,21 @@ def import_path(more: Sequence[str] = ()) -> list[str]:
     found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
     own = [entry for entry in found if not any(entry == root or entry.startswith(f"{root}/") for root in installed)]
     return list(dict.fromkeys(own))
+
+
+def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:
+    """Count the slots of matching executors. Raises FailedPrecondition if all run another minor version of Python."""
+    listed = masters.call(ListExecutors())
+    others = tuple(selector for selector in selectors if selector.key != versions.LABEL)
+    matching = [each for each in listed if each.state == "alive" and matches(others, each.labels)]
+    found = {each.labels[versions.LABEL] for each in matching}
+    if found and versions.PYTHON not in found:
+        remote = ", ".join(sorted(found))
+        raise FailedPrecondition(
+            f"this process runs Python {versions.PYTHON}, but the executors run {remote}; the minor versions must be "
+            "the same"
+        )
+    return sum(each.slots for each in matching if each.labels[versions.LABEL] == versions.PYTHON)
 
 
 def check_imported() -> None:

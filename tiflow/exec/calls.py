@@ -10,7 +10,7 @@ from msgspec import Raw, msgpack
 from tiflow.errors import TaskStopped
 from tiflow.spec.failures import CannotRun, describe, describe_import, traceback_of
 from tiflow.spec.model import Call, Python
-from tiflow.spec.python import calls, script
+from tiflow.spec.python import calls, initializer, pickler, script
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.running import importing
 
@@ -40,19 +40,27 @@ class Calls:
         if work.initializer and not self._initialized:
             self._initialize(work.initializer)
         position, arguments = _decode_call(item)
-        function = self._function(work.functions[position])
-        args, kwargs = _load("the arguments", arguments)
+        function, (args, kwargs) = self._load_both(work.functions[position], "the arguments", arguments)
         return calls.call, (function, args, kwargs, TaskStopped, mask)
 
-    def function(self, work: Python) -> Function:
-        """Return the pickled function of a job. Raises CannotRun."""
+    def function(self, work: Python, item: Any) -> tuple[Function, Any]:
+        """Return the pickled function of a job, and the decoded item, which is loaded if it is pickled. Raises
+        CannotRun."""
         self._prepare(work)
-        return self._function(work.pickled)
+        if type(item) is msgpack.Ext:
+            return self._load_both(work.pickled, "the item", Pickled.of(item).pickle)
+        return self._function(work.pickled, script.Loader()), item
 
     def item(self, work: Python, item: msgpack.Ext) -> Any:
-        """Load a pickled item. Raises CannotRun."""
+        """Load the pickled item of a function that is not pickled. Raises CannotRun."""
         self._prepare(work)
-        return _load("the item", Pickled.of(item).pickle)
+        return _load("the item", Pickled.of(item).pickle, script.Loader())
+
+    def _load_both(self, function: bytes, what: str, arguments: bytes) -> tuple[Function, Any]:
+        loader = script.Loader()
+        if arguments[:1] == script.CONTINUED:
+            return _load("the function", function, loader), _load(what, arguments, loader)
+        return self._function(function, loader), _load(what, arguments, loader)
 
     def _prepare(self, work: Call | Python) -> None:
         if work is self._prepared:
@@ -63,23 +71,24 @@ class Calls:
                 raise CannotRun(reason)
             self._checked_versions = versions
         script.enter(work.main)
+        pickler.send_to_children()
         self._prepared = work
 
     def _initialize(self, pickled: bytes) -> None:
-        function, args = _load(calls.THE_INITIALIZER, pickled)
+        function, args = _load(calls.THE_INITIALIZER, pickled, script.Loader())
         try:
-            script.initialize(function, args)
+            initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
             raise CannotRun(f"{calls.THE_INITIALIZER} of the pool failed: {describe(error)}") from None
         self._initialized = True
 
-    def _function(self, pickled: bytes) -> Function:
+    def _function(self, pickled: bytes, loader: script.Loader) -> Function:
         function = self._loaded.get(pickled)
         if function is not None:
             self._loaded.move_to_end(pickled)
             return function
-        loaded: Function = _load("the function", pickled)
+        loaded: Function = _load("the function", pickled, loader)
         if calls.goes_by_name(loaded):  # others have state that calls must not share
             self._loaded[pickled] = loaded
             if len(self._loaded) > FUNCTIONS_MAX:
@@ -95,9 +104,9 @@ def encode(value: object) -> bytes:
         raise CannotRun(f"the result, of type {type(value).__name__}, cannot be pickled: {describe(error)}") from None
 
 
-def _load(what: str, pickled: bytes) -> Any:
+def _load(what: str, pickled: bytes, loader: script.Loader) -> Any:
     try:
         with importing():
-            return script.load_call(pickled)
+            return loader.load(pickled)
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
         raise CannotRun(f"{what} cannot be loaded here: {describe_import(error)}") from None

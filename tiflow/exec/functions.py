@@ -61,13 +61,10 @@ class Functions:
                 work, batch.items[index - batch.start], batch.mask if batch.spec.secrets else None
             )
         assert type(work) is Python
+        item = _decode(batch.items[index - batch.start]) if batch.items else index
         if work.pickled:
-            function = self._pickle_loader().function(work)
-        else:
-            function = self._found.get(work.function) or self._find(work.function)
-        if not batch.items:
-            return _result, (function, index)
-        item = _decode(batch.items[index - batch.start])
+            return _result, self._pickle_loader().function(work, item)
+        function = self._found.get(work.function) or self._find(work.function)
         return _result, (function, self._pickle_loader().item(work, item) if type(item) is msgpack.Ext else item)
 
     def _pickle_loader(self) -> "Calls":

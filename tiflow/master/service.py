@@ -43,6 +43,7 @@ from tiflow.sched.explain import explain, with_job
 from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ArchivedJob, Group, Job, Story, job_state
+from tiflow.sched.pools import revoked_ranges
 from tiflow.sched.story import steps_of, steps_of_task
 from tiflow.security.principal import Caller
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
@@ -335,10 +336,11 @@ class Service(StateReader):
     async def cancel_tasks(self, request: api.CancelTasks, caller: Caller) -> tuple[tuple[int, int], ...]:
         leader = self.leader
         command = CancelTasks(request.uid, request.group, request.start, request.stop, request.force)
-        canceled: tuple[tuple[int, int], ...] = await self._proposer.propose(command)
+        await self._proposer.propose(command)
         if request.force:
             leader.orders.revoke_tasks(request.uid, request.group)
-        return canceled
+        # from the state, so that a repeated request gets the same reply
+        return revoked_ranges(self.state, (request.uid, request.group), request.start, request.stop)
 
     async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
         return await self._renewed(self.leader, request.uid)

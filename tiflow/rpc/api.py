@@ -285,7 +285,7 @@ class CloseGroups(Request[PoolInfo], frozen=True):
 
 
 class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):
-    """Cancel tasks [start, stop) of a group. Return the ranges that were canceled."""
+    """Cancel tasks [start, stop) of a group. Return the ranges of them that have ended as canceled."""
 
     uid: Count
     group: Text

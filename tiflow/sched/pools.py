@@ -10,6 +10,7 @@ from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import check_specs, close_job
 from tiflow.sched.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
 from tiflow.sched.projects import check_tasks_quota
+from tiflow.sched.state import State
 from tiflow.sched.tables import GroupKey
 from tiflow.sched.tasks import runs
 from tiflow.spec.model import GroupSpec
@@ -89,6 +90,14 @@ def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], .
     if (job := draft.state.job_of(command.uid)) is not None:
         _check_client_decides(job)
     return revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
+
+
+def revoked_ranges(state: State, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of the tasks in [start, stop) of a group that have ended as canceled."""
+    group = state.groups.get(key)
+    named = _by_chunk(start, min(stop, group.count if group else 0))
+    found = {chunk: bits & ended.revoked for chunk, bits in named if (ended := state.ended.get((*key, chunk)))}
+    return tuple(_joined(found)) if any(found.values()) else ()
 
 
 def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -> tuple[tuple[int, int], ...]:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from tiflow import Client
 from tiflow.cli import dev
 from tiflow.cli.dev import Cluster, _plan
 from tiflow.cli.main import main
@@ -65,17 +66,23 @@ def is_free(port: int) -> bool:
 
 
 def test_the_next_commands_need_no_address_if_the_first_master_has_the_default_port(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
-    shown = []
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.delenv("TIFLOW_MASTER_ADDRS", raising=False)
+    shown, used = [], []
     for base, masters in (10_240, 3), (10_240, 1), (20_000, 3):
         directory = tmp_path / f"{base}-{masters}"
         write_file(directory / "m0/admin-token", b"tf_a_b")
-        dev._welcome(Cluster(directory, _plan(directory, masters, 1, base), 1))
+        cluster = Cluster(directory, _plan(directory, masters, 1, base), 1)
+        cluster.write_tokens()
+        dev._welcome(cluster)
+        used.append(len(Client()._masters.addresses))
+        cluster.remove_tokens()
         shown.append(capsys.readouterr().out)
 
-    assert "To use all masters:\n\n    export TIFLOW_MASTER_ADDRS=127.0.0.1:10240," in shown[0]
-    assert "export" not in shown[1]
+    assert (used, Client()._masters.addresses) == ([3, 1, 1], ("127.0.0.1:10240",))
+    assert "export" not in shown[0] + shown[1]
     addresses = "127.0.0.1:20000,127.0.0.1:20002,127.0.0.1:20004"
     assert f"    export TIFLOW_MASTER_ADDRS={addresses}\n    {dev._program()} executor list" in shown[2]
 

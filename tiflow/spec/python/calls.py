@@ -21,8 +21,9 @@ from typing import Any, TypeAlias
 import cloudpickle
 from msgspec import json, msgpack
 
-from tiflow.spec.python import script, versions
+from tiflow.spec.python import pickler, versions
 from tiflow.spec.python.encoding import PICKLED, Pickled, encode_plain
+from tiflow.spec.python.reducers import MAIN_NAMES
 from tiflow.spec.python.running import run
 
 Outcome: TypeAlias = list[Any]
@@ -42,18 +43,36 @@ _repr.maxother = _repr.maxstring = _repr.maxlong = 100
 
 def dumps(value: object) -> bytes:
     """Pickle a value. Simple values take the faster standard pickler."""
-    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else script.dumps(value)
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else pickler.dumps(value)
 
 
-def dump_arguments(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-    """Pickle the arguments for `call`."""
-    simple = not kwargs and _SIMPLE.issuperset(map(type, args))
-    return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL) if simple else script.dumps((args, kwargs))
+class PickledFunction:
+    """A function with its current state, and a pickler of its arguments, for `script.Loader`.
 
+    The arguments refer to the objects that the function has brought, so that a call has each of them only once.
+    Raises the errors of pickling.
+    """
 
-def dump_function(function: Callable[..., Any]) -> bytes:
-    """Pickle a function with its current state, for `script.load_call`."""
-    return pickle.dumps(function, protocol=pickle.HIGHEST_PROTOCOL) if goes_by_name(function) else dumps(function)
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._first: pickler.Pickler | None = None
+        if goes_by_name(function):
+            self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
+        else:
+            self.pickled, self._first = pickler.dump_for_call(function)
+
+    @property
+    def used(self) -> dict[str, Any]:
+        """The globals of the script that the function refers to."""
+        return self._first.used if self._first else {}
+
+    def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Pickle the arguments for `call`."""
+        if not kwargs and _SIMPLE.issuperset(map(type, args)):
+            return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
+        return self.dump_item((args, kwargs))
+
+    def dump_item(self, item: object) -> bytes:
+        return pickler.dump_for_call(item, self._first)[0]
 
 
 def goes_by_name(function: object) -> bool:
@@ -68,7 +87,7 @@ def goes_by_name(function: object) -> bool:
 def has_name(function: object) -> bool:
     """Whether an object can be imported from its module by its name."""
     module = getattr(function, "__module__", None)
-    if module in (None, "__main__"):
+    if module is None or module in MAIN_NAMES:
         return False
     found: object = sys.modules.get(module)
     for part in getattr(function, "__qualname__", "").split("."):
@@ -91,11 +110,11 @@ def misfit(python: str, cloudpickle_version: str) -> str:
     return ""
 
 
-def encode(value: object) -> bytes:
+def encode(value: object, dump: Callable[[object], bytes] = dumps) -> bytes:
     """Encode an item or a result of any type. Raises the errors of pickling."""
     if (plain := encode_plain(value)) is not None:
         return plain
-    dumped = dumps(value)
+    dumped = dump(value)
     return msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(Pickled(_json(value, len(dumped)), dumped))))
 
 

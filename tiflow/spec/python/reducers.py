@@ -21,6 +21,8 @@ import cloudpickle
 
 Reduced: TypeAlias = tuple[Any, ...]
 
+MAIN_NAMES = ("__main__", "__mp_main__")  #: of a script; the second one in a process that multiprocessing has spawned
+
 #: type → constructor, of objects that each process needs for itself; pickled only as part of a function or class
 LOCAL: Mapping[type, Callable[[], Any]] = {
     type(make()): make
@@ -29,6 +31,7 @@ LOCAL: Mapping[type, Callable[[], Any]] = {
 
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _made: WeakValueDictionary[str, Any] = WeakValueDictionary()
+_clears: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  #: number of calls of `cache_clear`
 _kept: deque[Any] = deque(maxlen=1_000)  #: keeps the newest objects alive between calls
 
 
@@ -58,9 +61,21 @@ def _event(is_set: bool) -> threading.Event:
 
 
 def _cached(obj: Any) -> Any:
-    if obj.__module__ != "__main__":
+    """Reduce a function of `functools.cache`, so that `cache_clear` also clears the caches of worker processes."""
+    if obj.__module__ not in MAIN_NAMES:
         return obj.__reduce__()
-    return once(obj, _cache, obj.__wrapped__, obj.cache_parameters())
+    obj.cache_clear = functools.partial(_clear, obj)  # an empty cache shows no trace of the call
+    return *once(obj, _cache, obj.__wrapped__, obj.cache_parameters()), _clears.get(obj, 0), None, None, _set_clears
+
+
+def _clear(cached: Any) -> None:
+    _set_clears(cached, _clears.get(cached, 0) + 1)
+
+
+def _set_clears(cached: Any, count: int) -> None:
+    if _clears.get(cached, 0) != count:
+        _clears[cached] = count
+        type(cached).cache_clear(cached)
 
 
 def _cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
@@ -72,11 +87,18 @@ def _cached_property(obj: Any) -> Reduced:
 
 
 def _new_type(obj: Any) -> Any:
-    return once(obj, NewType, obj.__name__, obj.__supertype__) if obj.__module__ == "__main__" else obj.__reduce__()
+    return once(obj, NewType, obj.__name__, obj.__supertype__) if obj.__module__ in MAIN_NAMES else obj.__reduce__()
 
 
 def _parameter(obj: Any) -> Any:
-    return once(obj, type(obj), obj.__name__) if obj.__module__ == "__main__" else obj.__reduce__()
+    return once(obj, type(obj), obj.__name__) if obj.__module__ in MAIN_NAMES else obj.__reduce__()
+
+
+def _type_alias(obj: Any) -> Any:
+    if obj.__module__ not in MAIN_NAMES:
+        return obj.__reduce__()
+    alias: Callable[..., Any] = type(obj)
+    return functools.partial(alias, type_params=obj.__type_params__), (obj.__name__, obj.__value__)
 
 
 def _code(obj: CodeType) -> Reduced:
@@ -105,6 +127,8 @@ TABLE: dict[type, Callable[[Any], Any]] = {
     io.TextIOWrapper: _file,
     CodeType: _code,
 }
+if sys.version_info >= (3, 12):
+    TABLE[typing.TypeAliasType] = _type_alias
 
 
 def reduce_exception(error: BaseException) -> Reduced | None:
@@ -115,7 +139,8 @@ def reduce_exception(error: BaseException) -> Reduced | None:
     kind: Any = type(error)
     if kind.__reduce__ is not BaseException.__reduce__ or not isinstance(kind.__init__, FunctionType):
         return None
-    return _exception, (kind, error.args), vars(error)
+    slots = state[1] if isinstance(state := object.__getstate__(error), tuple) else {}
+    return _exception, (kind, error.args), vars(error) | slots
 
 
 def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
@@ -129,7 +154,7 @@ def is_generic(obj: object) -> bool:
     """Whether an object is a `functools.singledispatch` function that is defined in a script."""
     return (
         isinstance(obj, FunctionType)
-        and obj.__module__ == "__main__"
+        and obj.__module__ in MAIN_NAMES
         and isinstance(getattr(obj, "registry", None), MappingProxyType)
     )
 

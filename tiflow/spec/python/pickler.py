@@ -1,0 +1,288 @@
+"""Pickles functions, arguments and results with the parts of `__main__` that they need; `script` loads them."""
+
+import io
+import os
+import pickle
+import random
+import sys
+import warnings
+import zlib
+from collections import ChainMap
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from importlib import import_module
+from itertools import chain
+from multiprocessing.reduction import ForkingPickler
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, ClassVar
+
+import cloudpickle
+from msgspec import msgpack
+
+from tiflow.spec.python import reducers, script, singletons
+from tiflow.spec.python.reducers import MAIN_NAMES
+
+ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
+DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
+
+#: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
+_LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
+_SUBCLASSES = "__subclasses__"
+_OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, "cloudpickle.cloudpickle"})
+_DASK_SHUFFLE = (
+    "Dask shuffles through files of one machine, and would lose the rows on other machines; pass shuffle='tasks' to "
+    "groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})"
+)
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    dispatch_table: ClassVar = ChainMap(reducers.TABLE, cloudpickle.Pickler.dispatch_table)
+    memo: Any
+    globals_ref: dict[int, dict[str, Any]]
+
+    def __init__(self, file: Any) -> None:
+        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
+        main = sys.modules["__main__"]
+        if main.__name__ == "__mp_main__":  # the script in a process that multiprocessing has spawned
+            cloudpickle.register_pickle_by_value(main)
+        self._main = vars(main)
+        self._globals = script.Globals(__name__="__main__")
+        self._owners: list[Mapping[str, Any]] = []  #: namespaces to which the pickled functions and classes refer
+        self._classes: list[type] = []  #: all that were pickled, also by name
+        self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
+        self._has_sent_globals = False
+        self._imported: dict[str, singletons.Imported] = {}
+        self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
+
+    def continue_from(self, first: "Pickler") -> None:
+        """Refer to the objects that `first` has pickled, instead of copying them."""
+        self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
+        self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
+        self._has_sent_globals, self._imported = first._has_sent_globals, {**first._imported}
+        if _SUBCLASSES not in first._names:
+            self._classes = [*first._classes]
+
+    def dump_for_call(self, value: object) -> None:
+        """Pickle a value, and then what its code can find without naming it, for `script.Loader`."""
+        self.dump(value)
+        while _SUBCLASSES in self._names and self._classes:
+            bases, self._classes = [cls for cls in self._classes if cls is not object], []
+            subclasses: Iterator[type] = chain.from_iterable(map(type.__subclasses__, bases))
+            if found := [cls for cls in subclasses if cls.__module__ in MAIN_NAMES]:
+                self.dump(found)
+        if self._names & _LOOK_UP and not self._has_sent_globals:
+            self._has_sent_globals = True
+            self.dump(_OtherGlobals({name: one for name, one in dict(self._main).items() if name not in self.used}))
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind is FunctionType:
+            return self._reduce_function(obj)
+        if issubclass(kind, type):
+            self._classes.append(obj)
+            return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
+        if (kind is object or kind in reducers.LOCAL) and self._is_variable(obj):
+            return singletons.reduce_sentinel(obj) if kind is object else reducers.local(obj)
+        if issubclass(kind, ModuleType) and vars(obj) is self._main:
+            return import_module, ("__main__",)
+        if issubclass(kind, BaseException):
+            return reducers.reduce_exception(obj) or NotImplemented
+        if kind.__module__ == "partd.file":
+            raise pickle.PicklingError(_DASK_SHUFFLE)
+        return singletons.reduce(obj) or NotImplemented
+
+    def _reduce_function(self, function: FunctionType) -> Any:
+        if function.__module__ in _OWN_MODULES:
+            return NotImplemented  # pickled by name; cloudpickle would find out slowly
+        owner = function.__globals__
+        if hasattr(function, "registry") and reducers.is_generic(function):
+            return self._reduce_definition(function, owner, reducers.reduce_generic(function))
+        # multiprocessing runs the script in one namespace, and copies that to `__main__`
+        is_of_script = owner is self._main or owner.get("__name__") == "__mp_main__"
+        if is_of_script:
+            self.globals_ref[id(owner)] = self._globals
+        reduced = super().reducer_override(function)
+        if is_of_script and reduced is not NotImplemented:
+            named = reduced[2][1]["__globals__"]
+            self.used.update(named)
+            for name, value in named.items():
+                if module := singletons.module_of(name, value):
+                    named[name] = self._imported.setdefault(name, singletons.Imported(module, name, value))
+            self._names |= _special_names(function.__code__)
+        return self._reduce_definition(function, owner, reduced)
+
+    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
+        if type(reduced) is not tuple or len(reduced) != 6:
+            return reduced  # pickled by name
+        self._owners.append(owner)
+        name = definition.__qualname__
+        return script.reduce_definition(definition, name if self._main.get(name) is definition else "", reduced)
+
+    def _is_variable(self, obj: object) -> bool:
+        """Whether an object is a global, or an attribute of a class, of the definitions that were pickled."""
+        return any(obj is value for owner in self._owners for value in owner.values())
+
+
+@lru_cache(maxsize=1_024)
+def _special_names(code: CodeType) -> frozenset[str]:
+    inner = (_special_names(const) for const in code.co_consts if isinstance(const, CodeType))
+    return (_LOOK_UP | {_SUBCLASSES}).intersection((*code.co_names, *code.co_consts)).union(*inner)
+
+
+class BoundedPickler(Pickler):
+    """Raises OverflowError instead of writing more than `bytes_max` to `file`."""
+
+    def __init__(self, file: io.BytesIO, bytes_max: int) -> None:
+        super().__init__(_BoundedFile(file, bytes_max))
+        self._bytes_max = bytes_max
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)  # not the object, whose `__getattr__` may change it
+        size = getattr(obj, "nbytes", 0) if kind.__module__ not in MAIN_NAMES and hasattr(kind, "nbytes") else 0
+        if isinstance(size, int) and size > self._bytes_max:
+            raise OverflowError  # before a large array is copied
+        return super().reducer_override(obj)
+
+
+class _BoundedFile:
+    def __init__(self, file: io.BytesIO, bytes_max: int) -> None:
+        self._file, self._bytes_max = file, bytes_max
+
+    def write(self, data: Any) -> int:
+        if self._file.tell() + memoryview(data).nbytes > self._bytes_max:
+            raise OverflowError
+        return self._file.write(data)
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value for `pickle.loads` in a client or a worker process."""
+    with io.BytesIO() as file:
+        Pickler(file).dump(value)
+        return file.getvalue()
+
+
+def dump_for_call(value: object, first: Pickler | None = None) -> tuple[bytes, Pickler]:
+    """Pickle a part of a call for `script.Loader`. `first` has pickled the part that is loaded before this one."""
+    with io.BytesIO() as file:
+        pickler = Pickler(file)
+        if first is not None:
+            file.write(script.CONTINUED)
+            pickler.continue_from(first)
+        pickler.dump_for_call(value)
+        return file.getvalue(), pickler
+
+
+def warn_of_generators(used: Mapping[str, Any]) -> None:
+    """Warn if a function uses a generator of random numbers in a global of the script."""
+    for name, value in used.items():
+        kind = type(value)
+        is_numpy = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith("numpy.")
+        if (is_numpy or kind is random.Random) and not singletons.reduce(value):
+            warnings.warn(
+                f"each call gets a copy of the global {name}, so all calls draw the same random numbers; create the "
+                "generator in the function or in an initializer, or pass a seed",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+
+
+def describe_problem_globals(value: object) -> list[str]:
+    """Describe the globals of the script that prevent `value` from being sent: unpicklable or large ones."""
+    pickler = Pickler(io.BytesIO())
+    with suppress(Exception):
+        pickler.dump(value)
+    found = []
+    for name, used in pickler.used.items():
+        if issubclass(type(used), script.Definition):
+            continue  # the globals that it uses are in `used`, too
+        try:
+            size = len(dumps(used))
+        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+            found.append(f"the global {name} of the script cannot be pickled")
+        else:
+            if size > DEFINITIONS_BYTES_MAX:
+                found.append(f"the global {name} of the script has {size} bytes")
+    return found
+
+
+# ---- what calls look up by name
+
+
+def dump_main() -> bytes:
+    """Pickle the arguments of this process and the current definitions of its `__main__`, for `script.enter`."""
+    argv = [os.fsencode(str(argument)) for argument in sys.argv]
+    whole = sum(map(len, argv)) <= ARGV_BYTES_MAX
+    package = getattr(sys.modules["__main__"], "__package__", None) or ""
+    return msgpack.encode(script.Origin(argv if whole else argv[:1], _define(), package))
+
+
+def _define() -> bytes:
+    main = sys.modules["__main__"]
+    if isinstance(main, script.Main):
+        return script.definitions  # a worker process whose call submits other calls
+    return _dump_definitions({name: value for name, value in dict(vars(main)).items() if _is_definition(value)})
+
+
+def _is_definition(value: object) -> bool:
+    return issubclass(type(value), script.DEFINED) and getattr(value, "__module__", "") in MAIN_NAMES
+
+
+def _dump_definitions(named: dict[str, Any]) -> bytes:
+    """Pickle the definitions for which this is possible, without very large ones, which refer to large globals."""
+    try:
+        return zlib.compress(_dump_bounded(named), 1) if named else b""
+    except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+        sizes = {}
+        for name, value in named.items():
+            with suppress(Exception):
+                sizes[name] = len(_dump_bounded({name: value}))
+    size, fitting = 0, {}
+    for name in sorted(sizes, key=sizes.__getitem__):
+        size += sizes[name]
+        if size <= DEFINITIONS_BYTES_MAX:
+            fitting[name] = named[name]
+    with suppress(Exception):  # another thread may change them at the same time
+        return zlib.compress(_dump_bounded(fitting), 1) if fitting else b""
+    return b""
+
+
+class _OtherGlobals(dict[str, Any]):
+    """Globals of which those are sent that are small and can be pickled. `dump_main` sends the definitions."""
+
+    def __reduce__(self) -> reducers.Reduced:
+        size, data = 0, {}
+        for name, value in self.items():
+            if not (name.startswith("__") or _is_definition(value)):
+                with suppress(Exception):
+                    pickled = _dump_bounded(value)
+                    if size + len(pickled) <= DEFINITIONS_BYTES_MAX:
+                        size += len(pickled)
+                        data[name] = pickled
+        return script.add_globals, (data,)
+
+
+def _dump_bounded(value: object) -> bytes:
+    with io.BytesIO() as file:
+        BoundedPickler(file, DEFINITIONS_BYTES_MAX).dump(value)
+        return file.getvalue()
+
+
+# ---- processes that a call starts
+
+
+def send_to_children() -> None:
+    """Pickle definitions of `__main__` by value for child processes of multiprocessing that are not forked."""
+    ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign, assignment]
+
+
+def _reduce_for_child(_pickler: ForkingPickler, obj: Any) -> Any:
+    if isinstance(obj, script.Definition) and obj.__module__ in MAIN_NAMES:
+        return _load_in_child, (dumps(obj),)
+    return NotImplemented
+
+
+def _load_in_child(pickled: bytes) -> Any:
+    script.set_definitions(script.definitions)
+    send_to_children()
+    return pickle.loads(pickled)
