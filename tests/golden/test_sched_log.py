@@ -5,6 +5,7 @@
 format never change; `python tests/golden/test_sched_log.py --rewrite` writes those of the format in development.
 """
 
+import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -234,6 +235,13 @@ def entries(data: bytes) -> Iterator[bytes]:
 def rewrite() -> None:
     """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
     job masters, pruned jobs."""
+    released = (HERE.parent / "upgrade/previous").read_text().strip()
+    listed = subprocess.run(["git", "ls-tree", released, f"sched-format-{FORMAT}.log"], cwd=HERE, capture_output=True)
+    if listed.returncode or listed.stdout:
+        sys.exit(
+            f"format {FORMAT} is that of the last release (tests/upgrade/previous), whose masters would end at a new "
+            f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/commands.py, and use it in `Since` and `since`"
+        )
     recorder = Recorder()
     recorder.run()
     print(f"{recorder.machine.state.revision} commands; {recorder.seen}")
