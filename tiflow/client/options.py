@@ -186,6 +186,6 @@ def is_fast(options: Mapping[str, Any]) -> bool:
 
 
 def milliseconds(options: Mapping[str, Any], key: str, default_s: float) -> int:
-    """Convert an option from seconds to milliseconds."""
+    """Convert an option from seconds to milliseconds. Only 0 becomes 0, which means unlimited."""
     seconds: float = options.get(key, default_s)
-    return round(seconds * 1_000)
+    return round(seconds * 1_000) or (seconds > 0) - (seconds < 0)

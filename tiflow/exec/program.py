@@ -88,15 +88,17 @@ def _enter(cwd: str, directory: str) -> None:
 def _execute(argv: list[str], env: dict[str, str]) -> Never:
     """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
     program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-    paths = [program] if "/" in program else [f"{part}/{program}" for part in env.get("PATH", os.defpath).split(":")]
-    refused: OSError = missing
+    directories = env.get("PATH", os.defpath).split(":")
+    paths = [program] if "/" in program else [f"{directory or '.'}/{program}" for directory in directories]
+    refused: Exception = missing
     for path in paths:
         if len(paths) > 1 and not os.access(path, os.F_OK):  # cheaper than an execve that fails
             continue
         try:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):
-            continue
+            if line := _interpreter_line(path):
+                refused = CannotStart(f"program {program!r} begins with {line!r}, but that program is missing")
         except PermissionError as error:
             refused = error  # another directory may have one that can be executed
         except OSError as error:
@@ -104,6 +106,14 @@ def _execute(argv: list[str], env: dict[str, str]) -> Never:
                 raise
             os.execve("/bin/sh", ["/bin/sh", path, *argv[1:]], env)
     raise refused
+
+
+def _interpreter_line(path: str) -> str:
+    """Return the line of a script that begins with "#!", with the carriage return that Windows adds; "" if none."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        if (line := file.readline(256)).startswith(b"#!"):
+            return os.fsdecode(line.removesuffix(b"\n"))
+    return ""
 
 
 def _is_text(path: str) -> bool:

@@ -217,10 +217,13 @@ class Runner:
 
     def _variables(self, run: Run) -> dict[str, str]:
         """Return the environment variables of a batch."""
+        return self.cluster | self._task_tokens.variables | self._identity(run)
+
+    @staticmethod
+    def _identity(run: Run) -> dict[str, str]:
+        """Return the variables that `env` of a job cannot replace: it may be the environment of another task."""
         assignment = run.assignment
         return {
-            **self.cluster,
-            **self._task_tokens.variables,
             "TIFLOW_JOB_ID": assignment.job_id,
             "TIFLOW_JOB_UID": str(assignment.job_uid),
             "TIFLOW_GROUP": assignment.group,
@@ -249,6 +252,7 @@ class Runner:
         command.token_file = self._task_tokens.new_file()
         command.token_file.write(run)
         env = self.settings.env | self._variables(run) | {"TIFLOW_TOKEN_FILE": command.token_file.path} | env
+        env |= self._identity(run)
         if run.start in assignment.traceparents:
             env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
         # an item may be a relative path

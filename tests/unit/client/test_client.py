@@ -193,6 +193,12 @@ def test_a_reported_status_is_decoded_as_a_table(report: bytes, status: dict[str
     assert decode_status(report) == status
 
 
+def test_a_tiny_timeout_is_not_unlimited(client: Client, master: Any):
+    assert master.specs[client.run_command(["true"], timeout_s=0.0004).id].groups[0].timeout_ms == 1
+    with pytest.raises(InvalidArgument, match="timeout"):
+        client.run_command(["true"], job_timeout_s=-0.0004)
+
+
 def test_missing_options_are_left_to_the_masters(client: Client, master: Any):
     plain = master.specs[client.run_command(["true"]).id]
     limited = master.specs[

@@ -28,8 +28,8 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
 
     script = 'echo "$1 $2 $TIFLOW_INDEX $TIFLOW_JOB_ID $MINE"; echo oops >&2; exit $TIFLOW_INDEX'
     leader.assign(
-        command(1, "sh", "-c", script, "-", "{index}", "{item}", stop=2, env={"MINE": "m{index}"}, job_id="j7",
-                items=msgpack.encode(["{index}", {"k": 1}])),
+        command(1, "sh", "-c", script, "-", "{index}", "{item}", stop=2, job_id="j7",
+                env={"MINE": "m{index}", "TIFLOW_INDEX": "9"}, items=msgpack.encode(["{index}", {"k": 1}])),
     )  # fmt: skip
     await leader.until(lambda: len(leader.ends()) == 2)
 
@@ -52,19 +52,23 @@ async def test_commands_in_processes_that_were_forked_in_advance_are_like_others
     assert [end.exit_code for _, end in sorted(leader.ends().items())] == [*[3] * 20, NOT_STARTED, 0]
 
 
-async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(start, leader):
+async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(start, leader, tmp_path: Path):
     await start(leader)
+    (tmp_path / "windows").write_bytes(b"#!/bin/sh\r\n")
+    (tmp_path / "windows").chmod(0o755)
 
     leader.assign(
         command(1, "no-such-program"), command(2, "sh", "-c", "kill -TERM $$"),
         command(3, "sleep", "60", timeout_ms=200, grace_ms=5_000),
+        assignment(4, Command(("windows",), {"PATH": ":/bin"}, str(tmp_path))),
     )  # fmt: skip
-    await leader.until(lambda: len(leader.ends()) == 3)
+    await leader.until(lambda: len(leader.ends()) == 4)
 
     assert {p: (e.error, e.final) for (p, _), e in leader.ends().items()} == {
         1: ("program 'no-such-program' not found on this executor", True),
         2: ("killed by SIGTERM", False),
         3: ("timed out after 0.2 s", False),
+        4: ("program 'windows' begins with '#!/bin/sh\\r', but that program is missing", True),
     }
     assert leader.ends()[1, 0].exit_code == NOT_STARTED
 
