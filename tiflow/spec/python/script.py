@@ -33,7 +33,7 @@ Definition: TypeAlias = FunctionType | type
 DEFINED = (FunctionType, type, *reducers.TABLE)  #: types of the globals that pickle looks up by name
 
 
-class Origin(Struct, array_like=True, omit_defaults=True):
+class Origin(Struct, array_like=True):
     """The process of a client."""
 
     argv: list[bytes]
