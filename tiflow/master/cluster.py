@@ -42,7 +42,7 @@ from tiflow.sched.commands import (
 )
 from tiflow.sched.machine import Machine
 from tiflow.security.principal import Caller
-from tiflow.spec.cron import fire_times, next_fire_ms, run_id
+from tiflow.spec.cron import fire_times, next_fire_ms, normalize, run_id
 from tiflow.spec.upgrade import pending_upgrade
 from tiflow.spec.views import (
     ClusterInfo,
@@ -109,17 +109,17 @@ class ClusterService:
     # ---- schedules
 
     async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
-        leader = self._jobs.leader
+        leader, cron = self._jobs.leader, normalize(request.cron)
         command = PutSchedule(
             request.name,
             replace(self._jobs.with_retry_policy(request.spec), id=request.name),  # each run gets its own id
-            request.cron,
+            cron,
             request.timezone,
             request.token,
             request.overlap,
             request.missed,
             request.keep,
-            next_fire_ms(request.cron, request.timezone, self._proposer.wall_ms()),
+            next_fire_ms(cron, request.timezone, self._proposer.wall_ms()),
             request.paused,
             replaces=request.replaces,
         )

@@ -6,17 +6,54 @@ first. Names (MON, JAN), steps, lists, `L` (the last day) and `MON#2` (the secon
 Clock changes are handled as in Debian's cron. Five fields whose minute and hour do not start with `*` fire once a day
 at each of their times: right after the gap if a time is skipped, and only once if it occurs twice. All others follow
 the local clock: they do not fire in a skipped hour, and fire twice in a repeated one.
+
+`cronsim` only parses expressions and matches dates: its search can loop forever when clocks change. The search here
+visits each month of YEARS_MAX years at most once, and bisects the times of a day.
 """
 
+import calendar
 import re
+from bisect import bisect_left
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import CRON_CHARS_MAX, Millis
+
+YEARS_MAX = 50  #: how far a time is searched; February 29 is a Monday at least every 40 years
+DAY_S = 86_400
+FORWARD, BACKWARD = 1, -1
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * SUN",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+
+def normalize(cron: str) -> str:
+    """Return the expression of a new schedule in the form that all releases can read.
+
+    Raises:
+        InvalidArgument: The expression is invalid, or a step is longer than its field.
+    """
+    cron = NICKNAMES.get(cron.strip().lower(), cron)
+    if len(cron) <= CRON_CHARS_MAX:
+        cron = re.sub(r"(?i)(?<!SUN)(?<!0)-SUN", "-7", cron)
+    sizes = {"second": 60, "minute": 60, "hour": 24, "day": 31, "month": 12, "weekday": 7}
+    for field, (name, size) in zip(_parse(cron).parts, sizes.items(), strict=True):
+        if (step := max(map(int, re.findall(r"/([0-9]+)", field)), default=1)) > size:
+            raise InvalidArgument(
+                f'cron = "{cron}": a step of the {name} must be at most {size}, got {step}; steps do not carry over '
+                "into the next field, so list the times, or use several schedules"
+            )
+    return cron
 
 
 def fire_times(cron: str, timezone: str, after_ms: Millis) -> Iterator[Millis]:
@@ -25,11 +62,10 @@ def fire_times(cron: str, timezone: str, after_ms: Millis) -> Iterator[Millis]:
     Raises:
         InvalidArgument: The expression is invalid or the time zone is unknown.
     """
-    last_ms = after_ms
-    for at_ms in _times(cron, timezone, after_ms, reverse=False):
-        if at_ms > last_ms:  # several skipped times become one, and a repeated time counts once
-            last_ms = at_ms
-            yield at_ms
+    times, at_s = _Times(cron, timezone), after_ms // 1_000
+    while (found_s := times.nearest(at_s + 1, FORWARD)) is not None:
+        at_s = found_s
+        yield at_s * 1_000
 
 
 def next_fire_ms(cron: str, timezone: str, after_ms: Millis) -> Millis:
@@ -50,9 +86,8 @@ def last_fire_ms(cron: str, timezone: str, until_ms: Millis) -> Millis | None:
     Raises:
         InvalidArgument: The expression is invalid or the time zone is unknown.
     """
-    return next(
-        (at_ms for at_ms in _times(cron, timezone, until_ms + 1_000, reverse=True) if at_ms <= until_ms), None
-    )
+    at_s = _Times(cron, timezone).nearest(until_ms // 1_000, BACKWARD)
+    return None if at_s is None else at_s * 1_000
 
 
 def schedule_of(job_id: str) -> str:
@@ -73,22 +108,88 @@ def show_local(at_ms: Millis, timezone: str) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1_000, _zone(timezone)):%Y-%m-%d %H:%M:%S %Z}"
 
 
-def _times(cron: str, timezone: str, from_ms: Millis, *, reverse: bool) -> Iterator[Millis]:
-    start = datetime.fromtimestamp(from_ms // 1_000, UTC).astimezone(_zone(timezone))
+class _Times:
+    """The times of an expression in a time zone, in seconds since the Unix epoch."""
+
+    def __init__(self, cron: str, timezone: str) -> None:
+        self._zone = _zone(timezone)
+        self._line = line = _parse(cron)
+        self._is_daily = len(cron.split()) == 5 and not any(field.startswith("*") for field in line.parts[1:3])
+        self._hours, self._minutes, self._seconds = sorted(line.hours), sorted(line.minutes), sorted(line.seconds)
+        self._indexes = range(len(line.hours) * len(line.minutes) * len(line.seconds))  #: of the times of a day
+        self._days_of: dict[tuple[int, int], list[int]] = {}  #: matching days by first weekday and length of a month
+
+    def nearest(self, from_s: int, direction: int) -> int | None:
+        """Return the first time from `from_s` on, in a direction; None: there is none."""
+        for day in self._days(_EPOCH + timedelta(from_s // DAY_S - 2 * direction), direction):
+            if found := self._on(day, from_s, direction):
+                beyond = day + timedelta(direction)  # the days overlap if clocks go back across midnight
+                if beyond.month in self._line.months and self._line.match_day(beyond):
+                    found += self._on(beyond, from_s, direction)
+                return min(found) if direction == FORWARD else max(found)
+        return None
+
+    def _days(self, first: date, direction: int) -> Iterator[date]:
+        """Yield the matching dates from `first` on."""
+        for months in range(YEARS_MAX * 12):
+            year, month = divmod(first.year * 12 + first.month - 1 + months * direction, 12)
+            month += 1
+            if month not in self._line.months or not date.min.year < year < date.max.year:
+                continue
+            kind = calendar.monthrange(year, month)
+            if kind not in self._days_of:
+                days = range(1, kind[1] + 1)
+                self._days_of[kind] = [day for day in days if self._line.match_day(date(year, month, day))]
+            for day in self._days_of[kind][::direction]:
+                if months or (day - first.day) * direction >= 0:
+                    yield date(year, month, day)
+
+    def _on(self, day: date, from_s: int, direction: int) -> list[int]:
+        """Return the nearest times of a local date: one before and one after a clock change, and one for its gap."""
+        midnight_s = (day - _EPOCH).days * DAY_S  # as if the zone were UTC
+        around = range(midnight_s - DAY_S, midnight_s + 2 * DAY_S)  # clocks change at most once in three days
+        old_s, new_s = self._offset_s(around.start), self._offset_s(around.stop)
+        change_s = around.stop
+        if old_s != new_s:
+            change_s = around.start + bisect_left(around, True, key=lambda at_s: self._offset_s(at_s) != old_s)
+        repeated_s = max(0, old_s - new_s) if self._is_daily else 0
+        found = []
+        for start_s, stop_s, offset_s in (around.start, change_s, old_s), (change_s + repeated_s, around.stop, new_s):
+            low_s = max(start_s, from_s) if direction == FORWARD else start_s
+            high_s = stop_s if direction == FORWARD else min(stop_s, from_s + 1)
+            base_s = midnight_s - offset_s
+            if indexes := self._between(low_s - base_s, high_s - base_s):
+                found.append(base_s + self._time_of_day_s(indexes[::direction][0]))
+        gap = (change_s + old_s - midnight_s, change_s + new_s - midnight_s)
+        if self._is_daily and (change_s - from_s) * direction >= 0 and self._between(*gap):
+            found.append(change_s)
+        return found
+
+    def _between(self, start_s: int, stop_s: int) -> range:
+        """Return the indexes of the times in [start_s, stop_s), in seconds since midnight."""
+        if max(start_s, 0) >= min(stop_s, DAY_S):
+            return range(0)
+        return range(*(bisect_left(self._indexes, at_s, key=self._time_of_day_s) for at_s in (start_s, stop_s)))
+
+    def _time_of_day_s(self, index: int) -> int:
+        index, second = divmod(index, len(self._seconds))
+        hour, minute = divmod(index, len(self._minutes))
+        return self._hours[hour] * 3_600 + self._minutes[minute] * 60 + self._seconds[second]
+
+    def _offset_s(self, at_s: int) -> int:
+        return int((datetime.fromtimestamp(at_s, self._zone).utcoffset() or timedelta()).total_seconds())
+
+
+def _parse(cron: str) -> CronSim:
     if len(cron) > CRON_CHARS_MAX:
         raise InvalidArgument(f"cron: must have at most {CRON_CHARS_MAX} characters, got {len(cron)}")
     try:
-        times = CronSim(cron, start, reverse)
+        return CronSim(cron, datetime.fromtimestamp(0, UTC))
     except (CronSimError, ValueError, AssertionError) as error:
         raise InvalidArgument(
             f'cron = "{cron}": {str(error).lower() or "cannot be read"}; write MINUTE HOUR DAY MONTH WEEKDAY, for '
             'example "*/5 * * * *" or "30 2 * * MON-FRI", with an optional SECOND in front'
         ) from None
-    try:
-        for time in times:
-            yield (time - _EPOCH) // _MILLISECOND
-    except OverflowError:  # a date after the year 9999
-        return
 
 
 def _zone(timezone: str) -> ZoneInfo:
@@ -101,5 +202,4 @@ def _zone(timezone: str) -> ZoneInfo:
         ) from None
 
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MILLISECOND = timedelta(milliseconds=1)
+_EPOCH = date(1970, 1, 1)

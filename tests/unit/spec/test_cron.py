@@ -1,16 +1,19 @@
 """The times of cron expressions: compared with a slow reference, at clock changes, and with invalid input."""
 
-from collections.abc import Iterator
+import cProfile
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from itertools import islice, takewhile
+from functools import cache
+from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.cron import fire_times, last_fire_ms, next_fire_ms, run_id, show_local
+from tiflow.spec.cron import fire_times, last_fire_ms, next_fire_ms, normalize, run_id, show_local
+from tiflow.spec.model import DAY_MS
 
 BERLIN = "Europe/Berlin"
 MINUTE = timedelta(minutes=1)
@@ -79,7 +82,7 @@ def test_the_id_of_a_run_contains_its_time():
         ("0 0 */31 2 *", "UTC", None),
         ("0 0 31 4,6,9,11 *", "UTC", "bad day-of-month"),
         ("* * * *", "UTC", "wrong number of fields"),
-        ("@daily", "UTC", "wrong number of fields"),
+        ("@reboot", "UTC", "wrong number of fields"),
         ("", "UTC", "wrong number of fields"),
         ("60 * * * *", "UTC", "bad minute"),
         ("*/0 * * * *", "UTC", "bad minute"),
@@ -118,59 +121,81 @@ def test_any_text_yields_times_or_an_invalid_argument_error(cron: str, after_ms:
     assert all(at_ms > after_ms for at_ms in times)
 
 
-def fields(numbers: range, sizes: tuple[int, int]) -> st.SearchStrategy[list[int]]:
-    return st.lists(st.sampled_from(numbers), min_size=sizes[0], max_size=sizes[1], unique=True).map(sorted)
+#: clock changes: of half an hour, two hours and a day, at odd minutes, at midnight and across it; and none
+CHANGES = [
+    (BERLIN, (2026, 3, 29)),
+    (BERLIN, (2026, 10, 25)),
+    ("Pacific/Chatham", (2027, 4, 3)),
+    ("Pacific/Chatham", (2026, 9, 26)),
+    ("Australia/Lord_Howe", (2027, 4, 3)),
+    ("Australia/Lord_Howe", (2026, 10, 3)),
+    ("America/Santiago", (2026, 9, 6)),
+    ("America/Santiago", (2026, 4, 5)),
+    ("America/Havana", (2026, 3, 8)),
+    ("America/Havana", (2026, 11, 1)),
+    ("America/Nuuk", (2026, 3, 29)),
+    ("America/St_Johns", (2010, 11, 7)),
+    ("Antarctica/Troll", (2026, 10, 25)),
+    ("Pacific/Apia", (2011, 12, 30)),
+    ("Asia/Kathmandu", (2026, 12, 31)),
+]
 
 
-#: the days before the clock changes of 2026
-days = st.sampled_from([datetime(2026, 3, 28, tzinfo=UTC), datetime(2026, 10, 24, tzinfo=UTC)])
-zones = st.sampled_from([BERLIN, "America/New_York", "UTC", "Australia/Lord_Howe", "Asia/Kathmandu"])
+def field(size: int, numbers: Sequence[int]) -> st.SearchStrategy[tuple[str, set[int]]]:
+    """A field and its values."""
+    steps = st.sampled_from([1, 2, 3]).map(lambda step: (f"*/{step}", set(range(0, size, step))))
+    lists = st.sets(st.sampled_from(numbers), min_size=1, max_size=4)
+    return steps | lists.map(lambda values: (",".join(map(str, values)), values))
 
 
-@given(minutes=fields(range(60), (1, 3)), day=days, zone=zones, step=st.sampled_from([1, 2, 5]))
-@settings(max_examples=60, deadline=None)
-def test_an_expression_with_a_star_fires_whenever_the_local_clock_matches(
-    minutes: list[int], day: datetime, zone: str, step: int
+@cache
+def clock(zone: str, day: tuple[int, int, int]) -> list[tuple[int, datetime]]:
+    """Return each minute of the days around a date, with its local time."""
+    times = range(ms(*day) - 2 * DAY_MS, ms(*day) + 3 * DAY_MS, 60_000)
+    return [(at_ms, datetime.fromtimestamp(at_ms / 1_000, ZoneInfo(zone)).replace(tzinfo=None)) for at_ms in times]
+
+
+@pytest.mark.parametrize(("zone", "day"), CHANGES)
+@given(
+    second=st.sampled_from(["", "0", "59"]),
+    minutes=field(60, [0, 1, 15, 30, 44, 45, 50, 59]),
+    hours=field(24, [0, 1, 2, 3, 4, 12, 23]),
+    weekdays=field(7, range(7)),
+    from_ms=st.integers(-3_600_000, DAY_MS),
+)
+@example(second="", minutes=("50", {50}), hours=("*/3", set(range(0, 24, 3))), weekdays=("*", range(7)), from_ms=0)
+@example(second="0", minutes=("0", {0}), hours=("12", {12}), weekdays=("*", range(7)), from_ms=0)
+@example(second="0", minutes=("0,30", {0, 30}), hours=("0,23", {0, 23}), weekdays=("*", range(7)), from_ms=0)
+@settings(max_examples=6, deadline=None)
+def test_times_are_those_of_a_cron_that_reads_the_clock_every_minute(
+    zone, day, second, minutes, hours, weekdays, from_ms
 ):
-    end = day + timedelta(days=3)
-    cron = f"{','.join(map(str, minutes))} */{step} * * *"
-    wanted = [
-        at
-        for at in every_minute(day + MINUTE, end)
-        if (local := at.astimezone(ZoneInfo(zone))).minute in minutes and local.hour % step == 0
-    ]
+    cron = f"{second} {minutes[0]} {hours[0]} * * {weekdays[0]}"
+    is_daily = not second and "*" not in minutes[0] + hours[0]
+    wanted, latest = [], clock(zone, day)[0][1] - MINUTE
+    for at_ms, local in clock(zone, day):
+        due = [latest + MINUTE * (n + 1) for n in range((local - latest) // MINUTE)] if is_daily else [local]
+        latest = max(latest, local)
+        if any(at.minute in minutes[1] and at.hour in hours[1] and at.isoweekday() % 7 in weekdays[1] for at in due):
+            wanted.append(at_ms + int(second or 0) * 1_000)
+    from_ms += ms(*day)
+    coming = [at_ms for at_ms in wanted if at_ms > from_ms][:200]
 
-    found = takewhile(
-        lambda at_ms: at_ms <= end.timestamp() * 1_000, fire_times(cron, zone, ms(*day.timetuple()[:5]))
-    )
-
-    assert list(found) == [round(at.timestamp() * 1_000) for at in wanted]
-
-
-@given(minutes=fields(range(60), (1, 3)), hours=fields(range(5), (1, 3)), day=days, zone=zones)
-@settings(max_examples=60, deadline=None)
-def test_an_expression_without_a_star_fires_once_a_day_at_each_of_its_times(
-    minutes: list[int], hours: list[int], day: datetime, zone: str
-):
-    tz, end = ZoneInfo(zone), day + timedelta(days=4)
-    cron = f"{','.join(map(str, minutes))} {','.join(map(str, hours))} * * *"
-    wanted = set()
-    for date in range(-1, 6):
-        for hour in hours:
-            for minute in minutes:
-                naive = (day + timedelta(days=date)).replace(hour=hour, minute=minute, tzinfo=None)
-                while (at := naive.replace(tzinfo=tz).astimezone(UTC)).astimezone(tz).replace(tzinfo=None) != naive:
-                    naive += MINUTE  # in a gap
-                wanted.add(at)
-
-    found = takewhile(
-        lambda at_ms: at_ms <= end.timestamp() * 1_000, fire_times(cron, zone, ms(*day.timetuple()[:5]))
-    )
-
-    assert list(found) == [round(at.timestamp() * 1_000) for at in sorted(wanted) if day < at <= end]
+    assert list(islice(fire_times(cron, zone, from_ms), len(coming))) == coming
+    for last_ms, at_ms in pairwise(wanted if len(wanted) < 100 else coming[:100]):
+        assert (last_fire_ms(cron, zone, at_ms - 1), last_fire_ms(cron, zone, at_ms)) == (last_ms, at_ms)
 
 
-def every_minute(start: datetime, end: datetime) -> Iterator[datetime]:
-    while start <= end:
-        yield start
-        start += MINUTE
+@pytest.mark.parametrize("cron", ["* * 2 * 3 0L", "* * * */31 * MON#2"], ids=["always in the gap", "no such date"])
+def test_the_search_for_a_time_that_never_comes_is_short(cron: str):
+    profile = cProfile.Profile()
+    assert profile.runcall(list, fire_times(cron, BERLIN, ms(2026, 1, 1))) == []
+    assert sum(entry.callcount for entry in profile.getstats()) < 30_000
+
+
+def test_the_line_of_a_new_schedule_is_normalized():
+    assert normalize("@daily") == "0 0 * * *"
+    assert normalize("*/60 */24 * * fri-sun,SUN-SUN") == "*/60 */24 * * fri-7,SUN-SUN"
+    with pytest.raises(InvalidArgument, match="a step of the minute must be at most 60, got 90"):
+        normalize("*/90 * * * *")
+    assert shown("*/90 * * * *", ms(2026, 1, 1), 1, "UTC") == ["2026-01-01 01:00:00 UTC"], "old schedules continue"
