@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from itertools import islice
 
 import grpc
@@ -164,16 +165,18 @@ class ClusterService:
 
     async def trigger_schedule(self, request: api.TriggerSchedule, caller: Caller) -> JobInfo:
         leader, name = self._jobs.leader, request.name
-        try:
-            items = await leader.items.read(find_schedule(self._jobs.state, name).spec)
-        except Unavailable as error:
-            raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
-        # in the meantime, the name may have passed to another project
-        caller.principal.check_sees(find_schedule(self._jobs.state, name).spec.project, f"schedule {name}")
-        job_id = run_id(name, request.token_at_ms)
-        token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
-        command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
-        job = await self._proposer.propose(command)
+        spec = find_schedule(self._jobs.state, name).spec
+        async with AsyncExitStack() as stack:
+            try:
+                items = await stack.enter_async_context(leader.items.read(spec))
+            except Unavailable as error:
+                raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
+            # in the meantime, the name may have passed to another project
+            caller.principal.check_sees(find_schedule(self._jobs.state, name).spec.project, f"schedule {name}")
+            job_id = run_id(name, request.token_at_ms)
+            token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
+            command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)
+            job = await self._proposer.propose(command)
         leader.wake()
         return await self._jobs.submitted_info(job)
 

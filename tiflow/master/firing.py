@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
 from typing import Any
 
 import structlog
@@ -75,24 +76,27 @@ class Firing:
     async def _read_and_fire(self, command: FireSchedule, spec: JobSpec) -> None:
         """Read the items of a schedule and fire it. After READ_ITEMS_TIMEOUT_S the schedule records the error
         instead. A new leader starts over."""
-        loop = asyncio.get_running_loop()
-        give_up_s = loop.time() + READ_ITEMS_TIMEOUT_S
+        give_up_s = asyncio.get_running_loop().time() + READ_ITEMS_TIMEOUT_S
         try:
-            while True:
-                try:
-                    command = replace(command, items=await self._items.read(spec))
-                    break
-                except (Unavailable, Rejected) as error:
-                    if loop.time() >= give_up_s:
-                        command = replace(command, failure=str(error)[:ERROR_CHARS_MAX])
-                        break
+            while not await self._try_to_fire(command, spec, give_up_s):  # noqa: ASYNC110 - no event tells of files
                 await asyncio.sleep(READ_ITEMS_PAUSE_S)
-            await self._fire(command)
         except TiflowError as error:
             log.info("schedule_delayed", schedule=command.name, reason=str(error))
         finally:
             self._reading.discard(command.name)
             self._wake()
+
+    async def _try_to_fire(self, command: FireSchedule, spec: JobSpec, give_up_s: float) -> bool:
+        """Fire a schedule with its items, or with the reason why it has none. Return False to try again."""
+        async with AsyncExitStack() as stack:
+            try:
+                command = replace(command, items=await stack.enter_async_context(self._items.read(spec)))
+            except (Unavailable, Rejected) as error:
+                if isinstance(error, Unavailable) and asyncio.get_running_loop().time() < give_up_s:
+                    return False
+                command = replace(command, failure=str(error)[:ERROR_CHARS_MAX])
+            await self._fire(command)
+        return True
 
     async def _rewind_all(self) -> None:
         """Continue the schedules that a clock which was ahead has moved into the future."""

@@ -222,7 +222,7 @@ def _fire_schedule(state: State, command: FireSchedule) -> FireSchedule:
     try:
         return replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
     except Rejected as error:
-        return replace(command, failure=str(error)[:ERROR_CHARS_MAX])
+        return replace(command, items={}, failure=str(error)[:ERROR_CHARS_MAX])
 
 
 def _register_executor(_state: State, command: RegisterExecutor) -> RegisterExecutor:

@@ -1,0 +1,75 @@
+"""What the runs of schedules may take from the leader."""
+
+import asyncio
+from collections import Counter
+from typing import Any
+
+from tests.unit.master.test_proposer import FixedClock, LoneRaft
+from tiflow.master.firing import Firing
+from tiflow.master.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
+from tiflow.master.proposer import Proposer
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.commands import PutSchedule, RegisterExecutor, SetProject
+from tiflow.sched.machine import Machine
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
+
+RETRY = RetryPolicy(1, 1.0, 1.0, 1.0, 0.0)
+
+
+class Stage:
+    """A leader, and an executor whose files each have one line."""
+
+    def __init__(self, line: str) -> None:
+        self.machine = Machine()
+        self.proposer = Proposer(LoneRaft(self.machine), self.machine, FixedClock())  # type: ignore[arg-type]
+        self.proposer.begin_term()
+        self.reply = pb.ReadItemsReply(items=items_encode([line]))
+        self.reads: list[str] = []
+        self.active: Counter[str] = Counter()
+        self.peak = self.peak_of_project = 0
+
+    def executor(self, _address: str) -> "Stage":
+        return self
+
+    async def ReadItems(self, request: pb.ReadItemsRequest, **_: Any) -> pb.ReadItemsReply:
+        self.reads.append(request.file)
+        self.active[request.file] += 1
+        self.peak = max(self.peak, self.active.total())
+        self.peak_of_project = max(self.peak_of_project, self.active[request.file])
+        await asyncio.sleep(0)
+        self.active[request.file] -= 1
+        return self.reply
+
+    async def add(self, project: str, schedules: int, groups: int = 1) -> None:
+        await self.proposer.propose(SetProject(project))
+        work, file = Command(("true",)), f"/{project}"
+        all_groups = tuple(GroupSpec(f"g{n}", work, 0, items_file=file, retry=RETRY) for n in range(groups))
+        spec, now_ms = JobSpec("", all_groups, project=project), self.proposer.wall_ms()
+        for name in (f"{project}{n}" for n in range(schedules)):
+            await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", 1, now_ms))
+
+    async def fire(self) -> dict[str, str]:
+        """Fire all schedules, and return their outcomes."""
+        await self.proposer.propose(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
+        items = ItemReader(self.machine, ["u1"], self)  # type: ignore[arg-type]
+        async with asyncio.TaskGroup() as tasks:
+            await Firing(self.machine, self.proposer, items, lambda: True, tasks.create_task, lambda: None).fire_due()
+        return {name: schedule.note for name, schedule in self.machine.state.schedules.items()}
+
+
+async def test_reading_stops_when_the_items_are_too_large_for_a_job():
+    stage = Stage("x" * (3 << 20))
+    await stage.add("red", schedules=1, groups=20)
+
+    assert "failed: items: must have at most 4194304 bytes in all groups" in (await stage.fire())["red0"]
+    assert len(stage.reads) == 2
+
+
+async def test_few_runs_read_their_items_at_once_and_all_start():
+    stage = Stage("x")
+    for project in "abcde":
+        await stage.add(project, schedules=15)
+
+    assert all(note.startswith("started") for note in (await stage.fire()).values())
+    assert (stage.peak, stage.peak_of_project) == (RUNS_MAX, PROJECT_RUNS_MAX)
