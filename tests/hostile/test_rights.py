@@ -217,6 +217,9 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
         greedy.run_command(["true"])
     with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
         eventually(lambda: greedy.retry("archived") and not greedy.cancel("archived"))
+    team = callers.admin.run_job("fake", project="greedy", selectors=["never"])
+    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
+        callers.client(callers.certificate(named("m1")))._masters.call(api.StartWorkers(team.uid, 1, GROUP))
     assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
 
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
+from tiflow.master.access.authorization import check_new
 from tiflow.master.access.identity import Identity
 from tiflow.master.clocks import Clocks
 from tiflow.master.comparison import Difference
@@ -171,8 +172,11 @@ class ClusterService:
                 items = await stack.enter_async_context(leader.items.read(spec))
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {name}: its items cannot be read: {error}") from None
-            # in the meantime, the name may have passed to another project
-            caller.principal.check_sees(find_schedule(self._jobs.state, name).spec.project, f"schedule {name}")
+            # in the meantime, the name may have passed to another project, and other runs may have filled the share
+            project = find_schedule(self._jobs.state, name).spec.project
+            caller.principal.check_sees(project, f"schedule {name}")
+            if caller.principal.projects:
+                check_new(self._jobs.state, caller.principal, request, project, leader.project_share, is_job=True)
             job_id = run_id(name, request.token_at_ms)
             token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
             command = TriggerSchedule(name, job_id, request.token, token_at_ms, items, caller.name)

@@ -9,6 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected, TiflowError, Unavailable
+from tiflow.master.access.share import check_share_without_caller
 from tiflow.master.items import ItemReader
 from tiflow.master.proposer import Proposer, is_expensive
 from tiflow.master.schedules import due_fires, next_fire_in_ms, rewind
@@ -35,6 +36,7 @@ class Firing:
         trusts_clock: Callable[[], bool],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         wake: Callable[[], None],
+        project_share: float,
     ) -> None:
         self._machine = machine
         self._proposer = proposer
@@ -42,6 +44,7 @@ class Firing:
         self._trusts_clock = trusts_clock
         self._spawn = spawn
         self._wake = wake
+        self._project_share = project_share
         self._reading: set[str] = set()  #: names of due schedules whose items are being read
         self._lead_ms = float("inf")  #: wall clock minus log time; that of an earlier leader may have been anything
 
@@ -69,6 +72,12 @@ class Firing:
         await asyncio.gather(*ready)
 
     async def _fire(self, command: FireSchedule) -> None:
+        state = self._machine.state
+        if command.job_id and (schedule := state.schedules.get(command.name)):
+            try:
+                check_share_without_caller(state, schedule.spec.project, self._project_share, is_job=True)
+            except Rejected as error:
+                command = replace(command, items={}, failure=str(error))
         job = await self._proposer.propose_internal(command)
         if job is not None:
             log.info("schedule_started", schedule=command.name, job=job.id)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
+from tiflow.master.access.share import check_share_without_caller
 from tiflow.master.archive import Archive
 from tiflow.master.offload import offload
 from tiflow.master.proposer import Proposer
@@ -173,6 +174,8 @@ class FrameworkService:
         job = self._jobs.state.job_of(request.uid)
         if job is None or not job.spec.framework:
             raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
+        if (job.uid, request.group.name) not in self._jobs.state.groups:  # otherwise the request adds nothing
+            check_share_without_caller(self._jobs.state, job.spec.project, leader.project_share, is_job=False)
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
         await self._proposer.propose(_numbered(StartWorkers(request.uid, request.attempt, group), request))
         leader.wake()

@@ -105,8 +105,10 @@ class Leader:
         traces: Traces | None = None,
         is_auth_required: Callable[[], bool] = lambda: False,
         reveal: Reveal = lambda job, names, caller: {},
+        project_share: float = 1.0,
     ) -> None:
         self.term = term
+        self.project_share = project_share  #: see `MasterSecurity`
         self.traces = traces
         self.sessions: dict[str, Session] = {}
         self._raft = raft
@@ -140,7 +142,7 @@ class Leader:
         self.rebalancing = Rebalancing(machine, proposer, self.placing, self.orders)
         self.members = MemberTracker(term, machine, self.sessions, self._faults.fail_job)
         self.items = ItemReader(machine, self.sessions, channels)
-        self._firing = Firing(machine, proposer, self.items, trusts_clock, self._spawn, self.wake)
+        self._firing = Firing(machine, proposer, self.items, trusts_clock, self._spawn, self.wake, project_share)
 
     def wake(self) -> None:
         """Wake up the loop because there may be work."""

@@ -298,6 +298,7 @@ class _Master:
             trusts_clock=self.clock.is_trusted,
             is_auth_required=lambda: self.gate.authenticator.is_required,
             reveal=self.secrets.reveal,
+            project_share=self.config.security.project_share,
             traces=self.export and Traces(self.config.traces.share, self.machine, self.proposer.wall_ms, self.export),
         )
         self.service.set_leader(leader, archive)

@@ -49,12 +49,13 @@ class Stage:
         for name in (f"{project}{n}" for n in range(schedules)):
             await self.proposer.propose(PutSchedule(name, spec, "* * * * *", "UTC", name, "allow", "skip", 1, now_ms))
 
-    async def fire(self) -> dict[str, str]:
+    async def fire(self, share: float = 1.0) -> dict[str, str]:
         """Fire all schedules, and return their outcomes."""
         await self.proposer.propose(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
         items = ItemReader(self.machine, ["u1"], self)  # type: ignore[arg-type]
         async with asyncio.TaskGroup() as tasks:
-            await Firing(self.machine, self.proposer, items, lambda: True, tasks.create_task, lambda: None).fire_due()
+            firing = Firing(self.machine, self.proposer, items, lambda: True, tasks.create_task, lambda: None, share)
+            await firing.fire_due()
         return {name: schedule.note for name, schedule in self.machine.state.schedules.items()}
 
 
@@ -73,3 +74,22 @@ async def test_few_runs_read_their_items_at_once_and_all_start():
 
     assert all(note.startswith("started") for note in (await stage.fire()).values())
     assert (stage.peak, stage.peak_of_project) == (RUNS_MAX, PROJECT_RUNS_MAX)
+
+
+async def test_runs_stop_at_the_share_of_their_project():
+    stage = Stage("x" * 10_000)
+    await stage.add("red", schedules=20)
+    await stage.add("blue", schedules=1)
+
+    notes = await stage.fire(share=50_000 / stage.machine.state.limits.specs_bytes_max)
+
+    assert 50_000 <= stage.machine.state.spec_bytes_of["red"] < 50_000 + PROJECT_RUNS_MAX * 11_000
+    assert notes["red19"].startswith("failed: project red: has")
+    assert notes["blue0"].startswith("started")
+
+
+async def test_the_only_project_of_a_cluster_has_all_room_for_its_runs():
+    stage = Stage("x")
+    await stage.add("default", schedules=1)
+
+    assert (await stage.fire(share=1e-9))["default0"].startswith("started")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
 from tiflow.framework.port import MASTER
+from tiflow.master.access.share import check_share
 from tiflow.master.schedules import find_schedule
 from tiflow.master.state_reader import ID_CHARS_MAX, StateReader
 from tiflow.rpc import api
@@ -51,7 +52,7 @@ async def check_projects(
     only_reads = hasattr(request, "holder") and not request.holder.attempt
     unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
     if right.submits or right.adds or unarchives:
-        _check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
+        check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
     if waiter := getattr(request, "waiter", None):  # it would get the priority of that job, and free its slot
         waiting = reader.state.job_of(waiter.job_uid)
         if waiting is None or not principal.sees(waiting.spec.project):
@@ -153,24 +154,17 @@ def field(request: Any, path: str, default: Any) -> Any:
 _getter = cache(attrgetter)
 
 
-def _check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
+def check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
     """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
     id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
     if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
         principal.check_sees(schedule.spec.project, f"id = {id[:ID_CHARS_MAX]} (reserved for runs of a schedule)")
-    limits = state.limits
-    used = [("bytes of specs", state.spec_bytes_of.get(project, 0), limits.specs_bytes_max)]
-    if type(request) is api.CreateSchedule and request.name not in state.schedules:
-        schedules = sum(one.spec.project == project for one in state.schedules.values())
-        used.append(("schedules", schedules, limits.schedules_max))
-    elif is_job and project in state.summary_of:
-        used.append(("jobs that are not archived", len(state.summary_of[project].states), limits.jobs_max))
-    for what, amount, most in used:
-        if amount >= most * share and not _is_repeated(state, request):
-            raise ResourceExhausted(
-                f"project {project}: has {amount} {what}, and its share is {most * share:.0f}; wait, delete some, or "
-                "raise [security] project-share of the masters"
-            )
+    is_schedule = type(request) is api.CreateSchedule and request.name not in state.schedules
+    try:
+        check_share(state, project, share, is_job=is_job, is_schedule=is_schedule)
+    except ResourceExhausted:
+        if not _is_repeated(state, request):
+            raise
 
 
 def _is_repeated(state: State, request: Any) -> bool:
