@@ -58,6 +58,7 @@ such as attempts, selectors and resources apply to the job master. There are mor
 import difflib
 import glob
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -390,6 +391,11 @@ def _items(file: GroupFile, at: str, directory: Path | None) -> dict[str, Any]:
         raise InvalidArgument(f"{at}{given[0]} and {given[1]}: both set the number of tasks; keep one of them")
     if file.items_glob is not None:
         pattern = file.items_glob
+        if re.search(r"^~/|\{(?!\])[^{}]*,[^{}]*\}", pattern):  # it would silently match nothing
+            raise InvalidArgument(
+                f"{at}items-glob = {show(pattern)}: ~ and {{a,b}} are not expanded; write the full path, and one "
+                "group for each pattern; [~] and [{] match these characters"
+            )
         return {
             "count": 0,
             "items_glob": pattern

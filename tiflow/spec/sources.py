@@ -57,6 +57,18 @@ def with_items(spec: JobSpec) -> JobSpec:
     return replace(spec, groups=tuple(_with_items(group) if group.items_from else group for group in spec.groups))
 
 
+def check_not_after(group: GroupSpec) -> None:
+    """Raise InvalidArgument if the items of a group would be read before the groups that it waits for have run."""
+    if group.items_from and group.after:
+        key = "items-glob" if group.items_glob else "items-file"
+        raise InvalidArgument(
+            f"group {group.name}: {key} cannot be used with after, because it is read when the job is submitted, "
+            f"before group {group.after[0].group} runs; move {key} and its work to a job file of their own, and run "
+            'that in this group: argv = ["tiflow", "job", "run", "FILE"]'
+        )
+
+
 def _with_items(group: GroupSpec) -> GroupSpec:
+    check_not_after(group)
     items = items_encode(read_items(group.items_glob, group.items_file))
     return replace(group, count=items_count(items), items=items, items_glob="", items_file="")

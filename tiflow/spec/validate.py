@@ -29,7 +29,7 @@ from tiflow.spec.model import (
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
 from tiflow.spec.selectors import check_regex
-from tiflow.spec.sources import STDLIB
+from tiflow.spec.sources import STDLIB, check_not_after
 
 REGEXES_MAX = 16  #: different patterns per job; a new leader compiles all of them in one plan
 FUNCTION_CHARS_MAX = 1_000
@@ -141,6 +141,7 @@ def _check_items(group: GroupSpec, at: str) -> None:
             raise InvalidField(f"{at}items_glob", "only one of items_glob, items_file and count can be set")
         if not group.items_from.startswith(("/", STDLIB)):
             raise InvalidField(f"{at}items_glob", "must be an absolute path", group.items_from)
+        check_not_after(group)
     if group.items:
         check_items(group.items, f"{at}items")
         if isinstance(group.work, Command):

@@ -266,6 +266,8 @@ def test_the_examples_are_good(name: str):
         ("type = 'pyton'", 'type = "pyton": is not known; did you mean "python"?'),
         ("type = 'python'", 'function is missing; write function = "MODULE:FUNCTION"'),
         ("type = 'command'", "argv is missing; write the program and its arguments"),
+        ("argv = ['a']\nitems-glob = '~/*.log'", "~ and {a,b} are not expanded"),
+        ("argv = ['a']\nitems-glob = '*.{log,txt}'", "~ and {a,b} are not expanded"),
         ("function = 3", "function = 3: must be a string in quotes"),
         ("argv = ['a']\nafter = ['b']", 'after = "b": is not a group of the job; its groups are main'),
         ("argv = ['a']\nafter = [3]", "after[0] = 3: must be a name in quotes, or a table"),
