@@ -79,11 +79,15 @@ def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp
     (tmp_path / "job.toml").write_text('argv = ["echo", "{item}"]\nitems-glob = "*.csv"\n')
     words = ["--cron", "* * * * * *", "--paused", "--file", str(tmp_path / "job.toml")]
     cluster.cli("schedule", "create", "inbox", *words, check=True)
-    monday.rename(tuesday)
+    monday.unlink()
+    assert "no file matches" in cluster.cli("schedule", "trigger", "inbox", check=True).stderr
+    empty = client.schedules.get("inbox").runs[0]
+    tuesday.touch()
 
     triggered = client.schedules.trigger("inbox")
     client.schedules.resume("inbox")
-    fired = eventually(lambda: [run.id for run in client.schedules.get("inbox").runs if run.id != triggered.id])
+    known = (empty.id, triggered.id)
+    fired = eventually(lambda: [run.id for run in client.schedules.get("inbox").runs if run.id not in known])
     client.schedules.delete("inbox")
 
     for id in (triggered.id, fired[-1]):

@@ -1,5 +1,6 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -15,7 +16,7 @@ from tiflow.cli.common import (
     print_table,
     span,
 )
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, TiflowError
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ScheduleInfo
@@ -249,6 +250,10 @@ def trigger(name: str, master_addrs: str | None, as_json: bool) -> None:
     """
     with connect(master_addrs) as client:
         handle = client.schedules.trigger(name)
+        with suppress(TiflowError):  # the run has started, so its id must be printed
+            for event in client.events(handle.id):
+                if event.kind == "warning":
+                    echo(f"warning: {event.message}", err=True)
     if as_json:
         print_json({"id": handle.id, "uid": handle.uid})
     else:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from tiflow.sched.commands import AnyCommand, FireSchedule, TriggerSchedule, UpdateJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.model import Job, JobEvent, JobEvents, job_state, progress
+from tiflow.sched.schedules import empty_groups
 
 
 def add_events(draft: Draft, command: AnyCommand) -> None:
@@ -45,6 +46,8 @@ def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> It
     if old is None:
         kind = "restored" if draft.state.restored_from else "submitted"
         yield kind, f"{sum(group.count for group in draft.groups_of(job))} tasks"
+        if isinstance(command, FireSchedule | TriggerSchedule) and (warning := empty_groups(draft.state, command)):
+            yield "warning", warning
         old = Job(job.id, job.uid, job.spec, job.token, job.submitted_at_ms)
     if job.started_at_ms and not old.started_at_ms:
         yield "started", ""

@@ -517,8 +517,8 @@ class JobEvent(Record, frozen=True):
 
     revision: int
     at_ms: Millis  #: wall clock of the leader
-    #: submitted, started, paused, resumed, canceling, failing, failures, rerun, restored, retried, restarted,
-    #: updated, ended
+    #: submitted, warning, started, paused, resumed, canceling, failing, failures, rerun, restored, retried,
+    #: restarted, updated, ended
     kind: str
     message: str = ""
     by: str = ""  #: name of the caller whose command caused the event; "": tiflow itself

@@ -22,6 +22,7 @@ from tiflow.sched.state import State
 from tiflow.spec.model import JobSpec, Millis
 
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
+WARNINGS_SINCE = 5  #: the format from which runs without items get a warning
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -191,7 +192,19 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
     if schedule.overlap == "replace":
         for run in live:
             cancel(draft, run)
-    return job, f"started {job.id}"
+    warning = empty_groups(draft.state, command)
+    return job, f"started {job.id} ({warning})" if warning else f"started {job.id}"
+
+
+def empty_groups(state: State, command: FireSchedule | TriggerSchedule) -> str:
+    """Return a warning about the groups of a run for which no item was found; "": there are none."""
+    warnings = (
+        f"group {group.name} has no tasks: "
+        + (f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty")
+        for group in state.schedules[command.name].spec.groups
+        if group.name in command.items and not command.items[group.name][0]
+    )
+    return "; ".join(warnings)[: state.limits.error_chars_max] if state.format >= WARNINGS_SINCE else ""
 
 
 def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> JobSpec:

@@ -9,12 +9,14 @@ from msgspec.structs import replace
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
 from tiflow.sched.commands import (
+    FORMAT,
     CancelJob,
     DeleteSchedule,
     FireSchedule,
     PauseSchedule,
     PruneJobs,
     PutSchedule,
+    SetFormat,
     SubmitJob,
     TriggerSchedule,
 )
@@ -315,3 +317,14 @@ def test_a_run_is_rejected_if_a_client_has_used_its_token(cluster: Cluster):
     assert fire(cluster) is None
     assert note(cluster) == "rejected: job j has the same token"
     assert cluster.state.schedules["s"].runs == ()
+
+
+def test_a_run_without_items_says_so(cluster):
+    cluster.apply(SetFormat(FORMAT))
+    put(cluster, spec=replace(SPEC, groups=(replace(SPEC.groups[0], count=0, items_glob="/in/*"),)))
+
+    job = fire(cluster, items={"g": (0, ())})
+
+    warning = "group g has no tasks: no file matches /in/*"
+    assert note(cluster) == f"started {job.id} ({warning})"
+    assert ("warning", warning) in [(event.kind, event.message) for event in cluster.state.events[job.uid].events]
