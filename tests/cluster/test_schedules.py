@@ -10,6 +10,7 @@ import pytest
 
 from tests.cluster.harness import Cluster, eventually
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.spec.job_file import load_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 TRUE = JobSpec("", (GroupSpec("g", Command(("true",))),))
@@ -132,3 +133,20 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     schedules.delete("sdk")
     with pytest.raises(NotFound):
         schedules.pause("sdk")
+
+
+def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster, tmp_path: Path):
+    schedules = cluster.client().schedules
+    (tmp_path / "job.toml").write_text('argv = ["true"]\nselectors = ["never"]\n')
+    spec = load_job(str(tmp_path / "job.toml"))
+    schedules.create("deploy", spec, "@yearly")
+    run = schedules.trigger("deploy")
+    schedules.delete("deploy")
+    schedules.create("deploy", spec, "@yearly")
+
+    words = ["--cron", "* * * * * *", "--file", str(tmp_path / "job.toml"), "--replace"]
+    cluster.cli("schedule", "create", "deploy", *words, check=True)
+
+    assert eventually(lambda: schedules.get("deploy").note) == f"skipped: {run.id} has not ended"
+    schedules.delete("deploy")
+    run.cancel()

@@ -272,6 +272,7 @@ class Schedules:
         missed: str = "skip",
         keep: int = 10,
         paused: bool = False,
+        replace: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule."""
     async def get(self, name: str, *, times: int = 1) -> ScheduleInfo:

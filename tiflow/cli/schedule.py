@@ -57,6 +57,7 @@ def schedule() -> None:
 )
 @click.option("--keep", default=10, type=click.IntRange(1, 100), help="Number of ended runs to keep. Default: 10.")
 @click.option("--paused", is_flag=True, help="Create the schedule paused.")
+@click.option("--replace", is_flag=True, help="If the schedule exists, replace its job and all its options.")
 @click.option("--project", default="", metavar="NAME", help="Default: that in the job file, or that of your token.")
 @client_options
 def create(
@@ -68,6 +69,7 @@ def create(
     missed: str,
     keep: int,
     paused: bool,
+    replace: bool,
     project: str,
     master_addrs: str | None,
     as_json: bool,
@@ -79,20 +81,28 @@ def create(
       tiflow schedule create nightly --cron "30 2 * * *" --timezone Europe/Berlin --file job.toml
       tiflow schedule create ping --cron "*/10 * * * * *" --file examples/command.toml --overlap replace
     """
-    from msgspec.structs import replace
+    from msgspec import structs
 
     from tiflow.spec.job_file import load_job
 
     spec = load_job(file, id=name)
-    spec = replace(spec, project=project or spec.project)
+    spec = structs.replace(spec, project=project or spec.project)
     with connect(master_addrs) as client, errors_name(file):
         info = client.schedules.create(
-            name, spec, cron, timezone=timezone, overlap=overlap, missed=missed, keep=keep, paused=paused
+            name,
+            spec,
+            cron,
+            timezone=timezone,
+            overlap=overlap,
+            missed=missed,
+            keep=keep,
+            paused=paused,
+            replace=replace,
         )
     if as_json:
         print_json(info)
     else:
-        echo(f"created schedule {info.name}; {_next(info)}")
+        echo(f"{'saved' if replace else 'created'} schedule {info.name}; {_next(info)}")
 
 
 @schedule.command(name="list")

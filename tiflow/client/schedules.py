@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
+from msgspec import structs
 
 from tiflow import ids
 from tiflow.client.options import check_type
@@ -54,6 +54,7 @@ class Schedules:
         missed: str = "skip",
         keep: int = 10,
         paused: bool = False,
+        replace: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule.
 
@@ -71,14 +72,15 @@ class Schedules:
                 "run-once" to start a single run for all of them.
             keep: Number of ended runs to keep. Older ones are deleted.
             paused: Create the schedule in the paused state.
+            replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
 
         Raises:
             InvalidArgument: An argument is invalid, or `cron` never fires. The message names the argument, its value
                 and the remedy.
-            AlreadyExists: Another schedule has the same name.
+            AlreadyExists: Another schedule has the same name, and `replace` is not set.
         """
         check_type("name", name, str)
-        check(replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
+        check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
         request = api.CreateSchedule(
             name=name,
             spec=spec,
@@ -88,6 +90,7 @@ class Schedules:
             missed=missed,
             keep=keep,
             paused=paused,
+            replaces=replace,
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
         )
         return self._masters.call(request)

@@ -21,7 +21,7 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
-from tiflow.master.schedules import find_schedule, schedule_info
+from tiflow.master.schedules import find_schedule, orphaned_runs, schedule_info
 from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
 from tiflow.master.storage.service import StorageService
@@ -124,6 +124,7 @@ class ClusterService:
             next_fire_ms(cron, request.timezone, self._proposer.wall_ms()),
             request.paused,
             replaces=request.replaces,
+            runs=await orphaned_runs(self._jobs.state, request.name, request.spec.project),
         )
         schedule = await self._proposer.propose(command)
         leader.wake()

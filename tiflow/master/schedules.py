@@ -1,13 +1,15 @@
 """Schedules on the leader: when they fire, and how they are shown."""
 
 from collections.abc import Collection, Iterable
+from itertools import chain
 
 from tiflow.errors import InvalidArgument, NotFound
+from tiflow.master.slices import in_slices
 from tiflow.sched.commands import FireSchedule, RewindSchedule
-from tiflow.sched.model import ArchivedJob, Schedule
+from tiflow.sched.model import JOB_TERMINAL, ArchivedJob, JobState, Schedule
 from tiflow.sched.schedules import first_unhandled, runs_of
 from tiflow.sched.state import State
-from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id
+from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id, schedule_of
 from tiflow.spec.model import Millis
 from tiflow.spec.views import RunInfo, ScheduleInfo
 
@@ -76,6 +78,16 @@ def find_schedule(state: State, name: str) -> Schedule:
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
     return schedule
+
+
+async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:
+    """Return the uids of the active runs of a deleted schedule. `overlap` of its successor must see them."""
+    if name in state.schedules or project not in state.summary_of or state.format < 5:  # see `PutSchedule.runs`
+        return ()
+    lists = [uids for key, uids in state.summary_of[project].uids.items() if JobState(key) not in JOB_TERMINAL]
+    jobs = (state.job_of(uid) async for uid in in_slices(list(chain(*lists))))
+    found = sorted([job.uid async for job in jobs if job and schedule_of(job.id) == name])
+    return tuple(found[-state.limits.schedule_runs_max :])
 
 
 def _fire(schedule: Schedule, wall_ms: Millis) -> FireSchedule:

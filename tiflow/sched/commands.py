@@ -244,6 +244,8 @@ class PutSchedule(Record, frozen=True, tag=15):
     paused: bool = False
     spec_bytes: int = 0
     replaces: Annotated[bool, Since(4)] = False  #: whether an existing schedule is changed instead; it keeps its runs
+    #: ascending uids of the active runs of a deleted schedule with this name, which a new one takes over
+    runs: Annotated[tuple[int, ...], Since(5)] = ()
 
 
 class DeleteSchedule(Record, frozen=True, tag=16):

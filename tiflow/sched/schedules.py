@@ -32,7 +32,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     if known is not None and known.token == command.token:
         return known
     if known is not None and not command.replaces:
-        raise AlreadyExists(f"schedule {command.name} already exists; use another name, or delete the schedule")
+        raise AlreadyExists(f"schedule {command.name} already exists; use another name, or --replace (replace=True)")
     if known is None and len(state.schedules) >= state.limits.schedules_max:
         raise ResourceExhausted(f"at most {state.limits.schedules_max} schedules can exist; delete some")
     check_specs(state, f"schedule {command.name}", command.spec_bytes)
@@ -49,6 +49,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         command.next_at_ms,
         created_at_ms=state.wall_ms,
         paused=command.paused,
+        runs=command.runs,
         mod_revision=state.revision,
         spec_bytes=command.spec_bytes,
         handled_ms=((0, 0),),

@@ -222,7 +222,7 @@ def test_the_same_token_returns_the_same_schedule_and_another_one_is_rejected(cl
     schedule = put(cluster)
 
     assert put(cluster, cron="5 * * * *") == schedule
-    with pytest.raises(AlreadyExists, match="schedule s already exists; use another name, or delete"):
+    with pytest.raises(AlreadyExists, match="schedule s already exists; use another name, or --replace"):
         put(cluster, token="another")
 
 
