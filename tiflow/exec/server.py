@@ -28,6 +28,7 @@ CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
 FOLLOW_S = 0.1
 FILES_PER_MESSAGE = 1_000
+SEARCH_ITEMS_S_MAX = 8.0  #: for one `items-glob`; the leader waits for 10 s
 
 _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
@@ -203,4 +204,4 @@ def _streams(stream: str) -> list[str]:
 def _read_items(pattern: str, file: str) -> list[str]:
     if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block the thread
         raise InvalidArgument(f"items-file = {file}: must be a regular file")
-    return read_items(pattern, file)
+    return read_items(pattern, file, SEARCH_ITEMS_S_MAX)

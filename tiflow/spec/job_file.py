@@ -73,6 +73,7 @@ from tiflow.spec.model import (
     AMOUNT_MAX,
     DEFAULT_PROJECT,
     MASTER_GROUP,
+    STDLIB,
     After,
     Command,
     Framework,
@@ -86,7 +87,7 @@ from tiflow.spec.model import (
     advertised,
 )
 from tiflow.spec.parse import master_work, parse_resources, parse_selector
-from tiflow.spec.sources import STDLIB, lines
+from tiflow.spec.sources import lines
 from tiflow.toml import check_keys, read_toml, type_error
 from tiflow.values import parse_bytes, parse_duration_ms, show
 

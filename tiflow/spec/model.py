@@ -16,6 +16,7 @@ Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends 
 GROUPS_PER_JOB_MAX = 100
 TASKS_PER_JOB_MAX = 10_000_000
 SPEC_BYTES_MAX = 4 << 20
+STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 ATTEMPTS_MAX = 600
 ITEMS_PER_BLOCK = 256  #: items per encoded block of `GroupSpec.items`
 RESULT_INLINE_BYTES_MAX = 256  #: size of a result in the log; larger ones stay in the executor's store

@@ -4,28 +4,37 @@ The client reads them when it submits a job. For a schedule, an executor reads t
 """
 
 import glob
+import math
+import os
+import re
 import sysconfig
+from collections.abc import Iterator
+from time import monotonic
 
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.items import items_count, items_encode
-from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
+from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, GroupSpec, JobSpec
+from tiflow.spec.validate import check_not_after
 
-STDLIB = "{python-stdlib}"  #: placeholder in patterns for the directory of Python's standard library
 
-
-def read_items(pattern: str, file: str) -> list[str]:
+def read_items(pattern: str, file: str, limit_s: float = math.inf) -> list[str]:
     """Return the sorted names of the files that match `pattern` or, if that is "", the non-blank lines of `file`.
 
-    Both are absolute paths. Raises InvalidArgument if the file cannot be read.
+    Both are absolute paths. Raises InvalidArgument if the file cannot be read, or the search takes over `limit_s`.
     """
     if pattern:
-        names, chars = [], 0
-        for name in glob.iglob(pattern.replace(STDLIB, sysconfig.get_path("stdlib")), recursive=True):
-            names.append(name)
+        names, chars = set(), 0
+        for name in _matches(pattern, limit_s):
+            names.add(name)
             chars += len(name)
             _check_size(chars, f"items-glob = {pattern}")
+            if re.search("[\ud800-\udfff]", name):
+                raise InvalidArgument(
+                    f"items-glob = {pattern}: the name {os.fsencode(name)!r} is not UTF-8; rename the file, or use "
+                    "a pattern that does not match it"
+                )
         return sorted(names)
     try:
         with open(file, encoding="utf-8-sig") as source:
@@ -40,6 +49,32 @@ def read_items(pattern: str, file: str) -> list[str]:
     return lines(text)
 
 
+def _matches(pattern: str, limit_s: float) -> Iterator[str]:
+    """Yield the matches of a pattern, one directory at a time: a recursive `glob` cannot be stopped while it finds
+    nothing, and may search a whole disk."""
+    until_s = monotonic() + limit_s
+    pending = [("", re.split("/+", pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))]
+    while pending:
+        if monotonic() > until_s:
+            raise InvalidArgument(
+                f"items-glob = {pattern}: the search took more than {limit_s:g} s; search fewer directories"
+            )
+        directory, (part, *rest) = pending.pop()
+        if not part and rest:
+            pending.append(("/", rest))
+        elif not part:
+            yield directory
+        elif part == "**" and not rest:
+            pending += [(directory, [""]), (directory, ["**", "*"])]
+        elif part == "**":
+            pending.append((directory, rest))
+            pending += [(directory + name, [part, *rest]) for name in glob.iglob("*/", root_dir=directory or None)]
+        elif rest:
+            pending += [(directory + name, rest) for name in glob.iglob(f"{part}/", root_dir=directory or None)]
+        else:
+            yield from (directory + name for name in glob.iglob(part, root_dir=directory or None))
+
+
 def _check_size(chars: int, key: str) -> None:
     """Raise InvalidArgument if the items are too large for a job: a pattern may match all files of a disk."""
     if chars > SPEC_BYTES_MAX:
@@ -49,23 +84,13 @@ def _check_size(chars: int, key: str) -> None:
 
 
 def lines(text: str) -> list[str]:
-    return [line for line in text.splitlines() if line.strip()]
+    """Return the non-blank lines. `splitlines` would also split at form feeds and Unicode separators."""
+    return [line for line in re.split("[\r\n]", text) if line.strip()]
 
 
 def with_items(spec: JobSpec) -> JobSpec:
     """Return a job with the items that its groups read from files. Raises InvalidArgument if one cannot be read."""
     return replace(spec, groups=tuple(_with_items(group) if group.items_from else group for group in spec.groups))
-
-
-def check_not_after(group: GroupSpec) -> None:
-    """Raise InvalidArgument if the items of a group would be read before the groups that it waits for have run."""
-    if group.items_from and group.after:
-        key = "items-glob" if group.items_glob else "items-file"
-        raise InvalidArgument(
-            f"group {group.name}: {key} cannot be used with after, because it is read when the job is submitted, "
-            f"before group {group.after[0].group} runs; move {key} and its work to a job file of their own, and run "
-            'that in this group: argv = ["tiflow", "job", "run", "FILE"]'
-        )
 
 
 def _with_items(group: GroupSpec) -> GroupSpec:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 
+from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import check_items, check_texts, check_values, items_count
 from tiflow.spec.model import (
@@ -16,6 +17,7 @@ from tiflow.spec.model import (
     MASTER_GROUP,
     RESOURCES_MAX,
     SPEC_BYTES_MAX,
+    STDLIB,
     TASKS_PER_JOB_MAX,
     Call,
     Command,
@@ -29,7 +31,6 @@ from tiflow.spec.model import (
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
 from tiflow.spec.selectors import check_regex
-from tiflow.spec.sources import STDLIB, check_not_after
 
 REGEXES_MAX = 16  #: different patterns per job; a new leader compiles all of them in one plan
 FUNCTION_CHARS_MAX = 1_000
@@ -148,6 +149,17 @@ def _check_items(group: GroupSpec, at: str) -> None:
             check_texts(group.items, f"{at}items")
         if (count := items_count(group.items)) != group.count:
             raise InvalidField(f"{at}count", f"differs from the number of items, {count}", group.count)
+
+
+def check_not_after(group: GroupSpec) -> None:
+    """Raise InvalidArgument if the items of a group would be read before the groups that it waits for have run."""
+    if group.items_from and group.after:
+        key = "items-glob" if group.items_glob else "items-file"
+        raise InvalidArgument(
+            f"group {group.name}: {key} cannot be used with after, because it is read when the job is submitted, "
+            f"before group {group.after[0].group} runs; move {key} and its work to a job file of their own, and run "
+            'that in this group: argv = ["tiflow", "job", "run", "FILE"]'
+        )
 
 
 def check_selector(selector: Selector, key: str) -> None:

@@ -1,10 +1,15 @@
 """Items that are read from file names and from the lines of a file."""
 
+import glob
+import os
+from itertools import count, product
+from pathlib import Path
+
 import pytest
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import After, Command, GroupSpec, JobSpec
-from tiflow.spec.sources import with_items
+from tiflow.spec.sources import read_items, with_items
 from tiflow.spec.validate import check_job
 
 
@@ -15,3 +20,35 @@ def test_items_are_not_read_before_the_groups_that_may_write_them(accept, source
     second = GroupSpec("second", work, 0, after=(After("first"),), **{source: "/dev/null"})
     with pytest.raises(InvalidArgument, match=r'cannot be used with after.*"tiflow", "job", "run"'):
         accept(JobSpec("j", (GroupSpec("first", work), second)))
+
+
+def test_patterns_match_as_in_the_standard_library(tmp_path: Path):
+    for name in ("a/a/a", "a/b.txt", "a/.hidden/a", "b", "[c]/a"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "link").symlink_to("a")
+    (tmp_path / "a/broken").symlink_to("none")
+
+    for parts in product(["a", "*", "**", ".*", "[[]c]"], ["a", "?", "**"], ["", "/", "/*", "/**", "/**/a", "/none"]):
+        pattern = "{}/{}/{}{}".format(glob.escape(str(tmp_path)), *parts)
+        wanted = {name for name in glob.glob(pattern, recursive=True) if os.path.lexists(name)}
+        assert read_items(pattern, "") == sorted(wanted), pattern
+
+
+def test_a_search_that_finds_nothing_ends_at_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.spec.sources.monotonic", count().__next__)
+    for name in "ab":
+        (tmp_path / name).symlink_to(".")
+    with pytest.raises(InvalidArgument, match="the search took more than 100 s"):
+        read_items(f"{tmp_path}/**/none", "", 100)
+
+
+def test_only_line_ends_separate_items(tmp_path: Path):
+    (tmp_path / "list").write_bytes("a\fb\u2028c\r\nd\n".encode())
+    assert read_items("", f"{tmp_path}/list") == ["a\fb\u2028c", "d"]
+
+
+def test_a_file_whose_name_is_not_utf_8_is_named(tmp_path: Path):
+    (tmp_path / os.fsdecode(b"caf\xe9")).touch()
+    with pytest.raises(InvalidArgument, match=r"caf\\xe9' is not UTF-8; rename"):
+        read_items(f"{tmp_path}/*", "")
