@@ -7,9 +7,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.cluster.harness import Cluster, eventually
-from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -148,5 +149,9 @@ def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster
     cluster.cli("schedule", "create", "deploy", *words, check=True)
 
     assert eventually(lambda: schedules.get("deploy").note) == f"skipped: {run.id} has not ended"
+    assert "Created  " in cluster.cli("schedule", "list", check=True).stdout
+    cluster.client().projects.set("other")
+    with pytest.raises(InvalidArgument, match="must be default, as before"):
+        schedules.create("deploy", replace(spec, project="other"), "@yearly", replace=True)
     schedules.delete("deploy")
     run.cancel()

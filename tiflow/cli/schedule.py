@@ -119,7 +119,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
         print_json(schedules)
         return
     print_table(
-        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RESULT"),
+        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", "NOTE"),
         [
             (
                 one.name,
@@ -128,6 +128,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
                 "paused" if one.paused else _in(one.next_at_ms),
                 ago(one.last_at_ms),
                 sum(run.ended_at_ms is None for run in one.runs),
+                one.runs[0].state if one.runs else "-",
                 one.note or "-",
             )
             for one in schedules

@@ -198,6 +198,11 @@ def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
     check_job(replace(command.spec, id=command.name))
+    known = state.schedules.get(command.name)
+    if command.replaces and known is not None and known.spec.project != command.spec.project:
+        # the new project could cancel and delete the runs of the old one
+        reason = f"must be {known.spec.project}, as before; to move the schedule, delete it and create it again"
+        raise InvalidField("project", reason, command.spec.project)
     _check_secrets(state, command.spec)
     size = check_size(command.spec)
     if size > SCHEDULE_SPEC_BYTES_MAX:
