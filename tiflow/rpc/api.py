@@ -20,6 +20,7 @@ from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.counting import VALUES_MAX, has_more_values
+from tiflow.spec.decoders import decoder
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import Overview
 from tiflow.spec.record import Record, share_defaults
@@ -705,7 +706,7 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
             "long lists as items or in files"
         )
     try:
-        request: Request[Any] = _decoder(kind)(data)
+        request: Request[Any] = decoder(kind)(data)
     except (ValueError, RecursionError) as error:
         text, _, at = str(error).partition(" - at `$")
         key = at.strip(".`") or kind.__name__
@@ -716,7 +717,7 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
 def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:
     """Decode a reply. Raises Internal if it is invalid."""
     try:
-        reply: Reply = _decoder(reply_type(kind))(data)
+        reply: Reply = decoder(reply_type(kind))(data)
     except ValueError as error:
         raise Internal(f"the reply to {kind.__name__} cannot be decoded: {error}") from None
     return reply
@@ -725,8 +726,3 @@ def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:
 @cache
 def reply_type(kind: type[Request[Any]]) -> Any:
     return get_args(kind.__orig_bases__[0])[0]  # type: ignore[attr-defined]
-
-
-@cache
-def _decoder(kind: Any) -> Any:
-    return msgpack.Decoder(kind).decode

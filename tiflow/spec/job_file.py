@@ -68,6 +68,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.decoders import decoder
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -201,6 +202,7 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     """Convert the content of a job file, whose name in errors is `path`. With `directory` None it comes from another
     machine: its paths must be absolute, and nothing on this machine is read. Raises InvalidArgument."""
     _check_all_keys(tree, path)
+    decoder(JobFile)  # for threads
     try:
         file = msgspec.convert(tree, JobFile)
     except msgspec.ValidationError as error:

@@ -23,7 +23,10 @@ class Pickled(Struct, array_like=True, frozen=True):
 
     @classmethod
     def of(cls, extension: msgpack.Ext) -> "Pickled":
-        return msgpack.decode(extension.data, type=cls)
+        return _decode_pickled(extension.data)
+
+
+_decode_pickled = msgpack.Decoder(Pickled).decode  # not at the first use: see `tiflow.spec.decoders`
 
 
 def encode_plain(value: object) -> bytes | None:
