@@ -350,7 +350,7 @@ def test_some_of_many_calls_are_canceled(pool, hold, gate, tmp_path: Path):
     ]
 
 
-def test_a_running_call_is_canceled_only_by_force(pool, hold, gate, tmp_path: Path):
+def test_a_running_call_is_canceled_only_by_force(pool, hold, gate, tmp_path: Path, capfd):
     first, second = fill(hold, tmp_path)
 
     assert not first.cancel()
@@ -365,6 +365,8 @@ def test_a_running_call_is_canceled_only_by_force(pool, hold, gate, tmp_path: Pa
     assert second.result(LONG_S) == "b", "the other call continues"
     assert not pool.cancel(second, force=True), "it has ended"
     assert "b-stopped" not in notes(tmp_path / "notes")
+    pool.shutdown()
+    assert "Traceback" not in capfd.readouterr().err
 
 
 # Shutting down.
@@ -847,7 +849,7 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
         "    if hasattr(os, 'left'):\n"
         "        os.go.set(), os.left.join()\n"
         "        return getattr(os, 'word', 'lost')\n"
-        "with tiflow.Client().executor() as pool:\n"
+        "with tiflow.Client().executor(grace_s=0) as pool:\n"
         "    pool.submit(leave).result()\n"
         "    while not (word := pool.submit(finish).result()):\n"
         "        pool.submit(leave).result()\n"

@@ -317,6 +317,9 @@ async def _drain(runner: "Runner", session: "Session", connected: "asyncio.Task[
     await _until_idle(runner, HANDOVER_S_MAX)
     if not await session.drained(max(HANDOVER_S_MAX, min(deadline_s - now(), LEADER_WAIT_S_MAX))):
         log.warning("executor_reports_lost", reason="no leader committed them in time; these tasks run again")
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(max(HANDOVER_S_MAX, deadline_s - now())):
+            await runner.end_workers()
     await session.close()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1.0):

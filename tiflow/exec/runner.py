@@ -173,8 +173,14 @@ class Runner:
         asyncio.get_running_loop().run_in_executor(None, self._remove_jobs, job_uids, groups)
 
     def end_jobs(self, job_uids: Sequence[int]) -> None:
-        """Kill the worker processes of jobs that have ended."""
+        """End the worker processes of jobs that have ended."""
         self._workers.end_jobs(job_uids)
+
+    async def end_workers(self) -> None:
+        """Let the idle worker processes exit, and wait for them."""
+        self._workers.end_idle()
+        while self._workers.are_exiting:  # noqa: ASYNC110  once, at the end
+            await asyncio.sleep(0.01)
 
     def _remove_jobs(self, job_uids: Sequence[int], groups: Sequence[str]) -> None:
         data_dir, url = self.settings.data_dir, self.settings.results_url.rstrip("/")

@@ -39,6 +39,15 @@ class Streams:
         for pipe in (self._out, self._err):
             self._unread.register(os.open(f"/proc/self/fd/{pipe}", os.O_RDONLY | os.O_CLOEXEC), select.POLLIN)
 
+    def check(self) -> bool:
+        """Return whether the descriptors of the worker process are still open: a task may close all above 2."""
+        try:
+            fcntl.fcntl(self._out, fcntl.F_GETPIPE_SZ)  # also fails for a file that has got its number
+        except OSError:
+            self._out, self._err = -1, 2
+            return False
+        return True
+
     def flush(self) -> None:
         out, err = self._files
         try:
@@ -78,6 +87,7 @@ class Streams:
     def write_error(self, text: str) -> None:
         """Write to the stderr log of the task, even if the task has redirected stderr."""
         self.flush()
+        self.check()
         data = text.encode("utf-8", "backslashreplace")
         while data:
             data = data[os.write(self._err, data) :]

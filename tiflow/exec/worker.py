@@ -13,6 +13,7 @@ import signal
 import struct
 import threading
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Annotated, Any, TypeAlias
 
@@ -20,15 +21,26 @@ from msgspec import Meta, Struct, convert, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
-from tiflow.exec import functions, layout, outputs, procs
+from tiflow.exec import functions, layout, outputs, procs, unfinished
 from tiflow.exec.functions import Batch, Functions
 from tiflow.exec.procs import boot_ns
 from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.streams import Streams
 from tiflow.exec.worker_resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.spec.failures import CannotRun, cut, describe, traceback_of
-from tiflow.spec.model import ERROR_CHARS_MAX, RESULT_INLINE_BYTES_MAX, ErrorText, GroupSpec, Limits, Python, Result
+from tiflow.spec.model import (
+    ERROR_CHARS_MAX,
+    RESULT_INLINE_BYTES_MAX,
+    Call,
+    ErrorText,
+    GroupSpec,
+    Limits,
+    Python,
+    Result,
+)
+from tiflow.spec.python.exiting import exit_code, exit_process
 
+EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
 NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
 SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
 END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
@@ -95,6 +107,7 @@ _decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each 
 
 
 _UNLIMITED = Limits()
+_NONE = _encode(None)
 _variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
 
 
@@ -125,7 +138,7 @@ def ends(memory: mmap.mmap, before: int, filled: int, most: int) -> list[End]:
 
 
 def serve(fd: int, memory_fd: int, settings: Settings) -> None:
-    """Run batches from the socket `fd` until it is closed.
+    """Run batches from the socket `fd` until it is closed, and exit.
 
     A short job spends most of its CPU time on copying the pages that this new process writes to, and Python writes
     to each object that it uses. So the start uses few modules, and `warm_up` copies pages before a job arrives."""
@@ -142,6 +155,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     while not worker.stopped and (head := stream.read(LENGTH.size)):
         body = stream.read(LENGTH.unpack(head)[0])
         worker.run(_decode_batch(body))
+    exit_process(join_threads=not worker.stopped)
 
 
 def warm_up() -> None:
@@ -171,6 +185,7 @@ class Worker:
         self._keeper = settings.keeper
         self._functions = Functions()
         self._streams = Streams(self._words)
+        self._files = unfinished.Files()
         #: whether a task was stopped; then the process exits, with the task's threads and children
         self.stopped = False
         self._pid = os.getpid()
@@ -223,11 +238,17 @@ class Worker:
             _set_variable(b"TIFLOW_INDEX", b"%d" % index)
             result = run_task(batch, index)
             streams.flush()  # before the agent can read its End
-            if os.getpid() != self._pid:
-                os._exit(0)  # a child process that the task has forked has returned from the function, too
-            if work_dir.go_back() or has_outputs:
-                result = self._collect_files(work_dir, batch, index, result)
+            is_intact = streams.check()
+            has_files = not is_intact or work_dir.go_back() or has_outputs
             notify = index != last and boot_ns() >= notify_ns
+            try:
+                self._files.flush(search=has_files or notify or index == last or count == 1)
+            except OSError as error:
+                result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
+            if has_files:
+                result = self._collect_files(work_dir, batch, index, result)
+                if is_intact:
+                    work_dir.clear()
             if notify or index == last:  # the usage of short tasks is measured together
                 cpu_us, memory_bytes = self._meter.read()
                 result = replace(result, cpu_us=cpu_us, memory_bytes=memory_bytes)
@@ -235,6 +256,10 @@ class Worker:
             start, at = at, at + len(end)
             memory[start:at] = end
             words[FILLED] = count << 32 | at - ENDS_AT  # last, so that the agent reads complete data only
+            if not is_intact:  # the agent reads the End when this process has exited
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(min(1 + batch.spec.grace_ms // 1_000, EXIT_S_MAX))
+                exit_process()
             streams.prepare_next()
             if self.stopped:
                 return  # the batch is not completed: the agent takes the rest back when this process has exited
@@ -271,7 +296,7 @@ class Worker:
         return self._work_dir
 
     def _collect_files(self, work_dir: WorkDirectory, batch: Batch, index: int, end: End) -> End:
-        """Store the output files of a task, and empty the working directory."""
+        """Store the output files of a task."""
         task = (batch.job_uid, batch.spec.name, index, batch.attempt)
         try:
             for line in outputs.collect(
@@ -279,11 +304,13 @@ class Worker:
             ):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
-            text = f"the executor cannot store the files of this task: {error}"
-            self._streams.write_error(f"tiflow: {text}\n")
-            end = end if end.error or end.stopped else End(None, end.run_us, cut(text))
-        work_dir.clear()
+            return self._fail(end, f"the executor cannot store the files of this task: {error}")
         return end
+
+    def _fail(self, end: End, text: str) -> End:
+        """Log an error after the function has ended. It fails a task that has succeeded so far."""
+        self._streams.write_error(f"tiflow: {text}\n")
+        return end if end.error or end.stopped else End(None, end.run_us, cut(text))
 
     def _on_sigterm(self, signum: int, frame: object) -> None:
         if os.getpid() != self._pid:  # a child process of the task: use the default action
@@ -321,15 +348,39 @@ class Worker:
         started_ns = time.monotonic_ns()
         try:
             function, arguments = self._functions.find(batch, index)
+            if self._fd < 0:  # a child that an import or an initializer has forked
+                exit_process()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
-            value = function(*arguments)
+            older = unfinished.threads.copy()
+            try:
+                value = function(*arguments)
+            except SystemExit as error:
+                self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
+                if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
+                    raise
+                value = _NONE
+            if len(unfinished.threads) > 1 and unfinished.threads != older:
+                self._join_threads(batch, older.values())
             result: Result = value
             if len(value) > RESULT_INLINE_BYTES_MAX:
                 result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
             return End(result, (time.monotonic_ns() - started_ns) // 1_000)
-        except (CannotRun, ResultTooLarge) as error:
-            return End(None, 0, cut(batch.mask(str(error))), final=True)
         except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
-            self._streams.write_error(traceback_of(error))
+            if self._fd < 0:
+                exit_process(error.__context__ if isinstance(error, CannotRun) else error)
+            if isinstance(error, CannotRun | ResultTooLarge):
+                return End(None, 0, cut(batch.mask(str(error))), final=True)
+            if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
+                self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
             return End(None, run_us, cut(batch.mask(describe(error))))
+
+    def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
+        wait_s = batch.spec.grace_ms / 1e3
+        if batch.spec.timeout_ms:  # the wait must not cause a timeout
+            wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
+        if names := unfinished.join_threads(older, wait_s):
+            self._streams.write_error(
+                f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
+                " join them, make them daemons, or raise `grace`\n"
+            )

@@ -1,6 +1,6 @@
-"""The agent's side of the worker processes. Each serves one job and is killed after it.
+"""The agent's side of the worker processes. Each serves one job and exits after it.
 
-    clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ killed
+    clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ exiting
 
 Clean processes are forked in advance, so that the first task of a job starts faster. An idle process has imported the
 modules of its job and runs the job's next batch, in any slot.
@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Collection
 from typing import TypeAlias
 
+import structlog
 from msgspec import msgpack, to_builtins
 
 from tiflow.exec import functions, layout, logs, outputs, procs, streams, worker
@@ -34,12 +35,15 @@ REFILL_S = 0.004  #: delay between starting a batch and forking clean processes,
 RUSH_S, RUSH_EXTRA = 0.03, 2
 WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can alternate in a slot
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
-IDLE_S_MAX = 600.0  #: idle time after which a process is killed, in case the leader's `Ended` message was lost
+EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
+IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
 
 #: job uid, sys.path, limits, directory, secrets: only tasks with the same key share a worker process
 Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str]]
 
 _encode = msgpack.Encoder().encode
+
+log = structlog.get_logger()
 
 
 class WorkerProcess:
@@ -63,6 +67,8 @@ class WorkerProcess:
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
         self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
         self.idle_since_s = 0.0
+        self.job_id = ""
+        self.grace_s = 0.0  #: time that it has to exit
         self._on_ends = on_ends
         self._read = 0  #: value of FILLED up to which the Ends were read
         self._ends = 0  #: number of these Ends
@@ -104,6 +110,8 @@ class WorkerProcess:
         self.run = run
         self._read = self._ends = 0
         assignment = run.assignment
+        self.job_id = assignment.job_id
+        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
         self._token_file.write(run)
         if assignment.secrets and not self._masks:
             self._masks = {stream: assignment.mask() for stream in streams.NAMES}
@@ -239,8 +247,8 @@ class WorkerProcess:
 
     def _close_logs(self) -> None:
         self._flush_masks()
-        for log in self._logs.values():
-            log.close()
+        for one in self._logs.values():
+            one.close()
         self._logs.clear()
         self._logged_index = -1
 
@@ -321,7 +329,8 @@ class Workers:
         self._on_done = on_done
         self._clean: list[WorkerProcess] = []  #: oldest first
         self._idle: list[WorkerProcess] = []  #: least recently used first
-        self._ending: dict[str, WorkerProcess] = {}  #: processes that are being killed, by token
+        self._ending: dict[str, WorkerProcess] = {}  #: processes that exit or are being killed, by token
+        self._kill_timers: dict[str, asyncio.TimerHandle] = {}  #: of those that were not killed yet, oldest first
         self.forked = 0
         self._last_job = 0, float("-inf")  #: uid of the last job that got a clean process, and the time
         self._clean_wanted = slots
@@ -351,7 +360,7 @@ class Workers:
             self._last_job = uid, now_s
 
     def refill(self) -> None:
-        """Schedule forks, so that there is a clean process for each slot, and kill superfluous idle ones."""
+        """Schedule forks, so that there is a clean process for each slot, and end superfluous idle ones."""
         if self._refilling is None and (len(self._clean) < self._clean_wanted or self._has_too_many):
             self._refilling = asyncio.get_running_loop().call_later(REFILL_S, self._refill)
 
@@ -363,7 +372,7 @@ class Workers:
     def _refill(self) -> None:
         self._refilling = None
         while self._has_too_many:
-            self._kill(self._idle.pop(0))
+            self._end(self._idle.pop(0))
         while len(self._clean) < self._clean_wanted:
             self._clean.append(self._fork())
 
@@ -382,11 +391,11 @@ class Workers:
             self._on_ends(process.run.slot)
 
     def batch_ended(self, slot: int) -> None:
-        """Free the process of a slot after its batch. It becomes idle, or is killed if it must be recycled."""
+        """Free the process of a slot after its batch. It becomes idle, or exits if it must be recycled."""
         process = self.busy.pop(slot)
         process.end_batch()
         if process.must_recycle or process.is_last_batch:
-            self._kill(process)
+            self._end(process)
             return
         process.idle_since_s = asyncio.get_running_loop().time()
         self._idle.append(process)
@@ -394,26 +403,51 @@ class Workers:
             self._sweep()
 
     def end_jobs(self, uids: Collection[int]) -> None:
-        """Kill the worker processes of jobs that have ended, with all processes that their tasks have started."""
-        self._kill_idle(lambda process: process.key is not None and process.key[0] in uids)
+        """End the worker processes of jobs that have ended, with all processes that their tasks have started."""
+        self._end_idle(lambda process: process.key is not None and process.key[0] in uids)
         for process in self.busy.values():
             if process.key is not None and process.key[0] in uids:
                 process.is_last_batch = True
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
-        self._kill_idle(lambda process: process.idle_since_s < loop.time() - IDLE_S_MAX)
+        self._end_idle(lambda process: process.idle_since_s < loop.time() - IDLE_S_MAX)
         self._sweeping = loop.call_later(IDLE_S_MAX / 10, self._sweep) if self._idle else None
 
-    def _kill_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
+    def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
         ending = [process for process in self._idle if condition(process)]
         self._idle = [process for process in self._idle if process not in ending]
         for process in ending:
-            self._kill(process)
+            self._end(process)
 
-    def _kill(self, process: WorkerProcess) -> None:
-        self._ending[process.token] = process  # with an open socket: closing it would wake the process needlessly
-        self._on_done(process.token)
+    def end_idle(self) -> None:
+        """Let all idle processes exit."""
+        self._end_idle(lambda process: True)
+
+    @property
+    def are_exiting(self) -> bool:
+        return bool(self._kill_timers)
+
+    def _end(self, process: WorkerProcess) -> None:
+        """Let a process exit like a Python program, and kill it after its grace period."""
+        self._ending[process.token] = process
+        with contextlib.suppress(OSError):  # it has died
+            process.sock.shutdown(socket.SHUT_WR)
+        timer = asyncio.get_running_loop().call_later(process.grace_s, self._kill, process.token)
+        self._kill_timers[process.token] = timer
+        if len(self._kill_timers) > self._slots + EXITING_EXTRA:
+            self._kill(next(iter(self._kill_timers)))
+
+    def _kill(self, token: str) -> None:
+        if (process := self._ending[token]).grace_s:
+            remedy = "its threads or exit functions were still running; raise grace"
+            log.warning("worker_killed", throttle="worker_killed", job=process.job_id, remedy=remedy)
+        self._release(token)
+
+    def _release(self, token: str) -> None:
+        if (timer := self._kill_timers.pop(token, None)) is not None:
+            timer.cancel()
+            self._on_done(token)
 
     def slot_of(self, token: str) -> int | None:
         """Return the slot of a worker process; None: it has no batch."""
@@ -422,6 +456,7 @@ class Workers:
     def ended(self, token: str) -> WorkerProcess | None:
         """Remove a process that has exited or could not be started. Return it, still open, if it had a batch."""
         if token in self._ending:
+            self._release(token)
             process = self._ending.pop(token)
             process.close()
             discard(process.work_dir)
@@ -443,7 +478,7 @@ class Workers:
         for process in (*self.busy.values(), *self._idle, *self._clean, *self._ending.values()):
             process.close()
             discard(process.work_dir)
-        for timer in (self._refilling, self._sweeping):
+        for timer in (self._refilling, self._sweeping, *self._kill_timers.values()):
             if timer is not None:
                 timer.cancel()
         self._refilling = self._sweeping = None
@@ -451,6 +486,7 @@ class Workers:
         self._idle.clear()
         self._clean.clear()
         self._ending.clear()
+        self._kill_timers.clear()
 
 
 def _key(assignment: Assignment) -> Key:

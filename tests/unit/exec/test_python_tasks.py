@@ -1,5 +1,6 @@
 """A real executor with a fake leader: Python tasks, and the worker processes that run them."""
 
+import gzip
 import hashlib
 import signal
 
@@ -333,3 +334,129 @@ async def test_an_unexpected_sigterm_stops_no_task_but_ends_processes_that_tasks
     await leader.until(lambda: len(leader.ends()) == 2)
 
     assert (leader.results(1), leader.results(2)) == ({0: 0}, {0: -signal.SIGTERM})
+
+
+# ---- the end of a function and of its process
+
+ENDINGS = """
+import atexit, gzip, multiprocessing.util, os, signal, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+HERE = Path(__file__).parent
+ROWS, POOL, FILES = open(HERE / "rows", "a"), ThreadPoolExecutor(1), []
+
+def fork(how):
+    if not (child := os.fork()):
+        return "child" * 100 if how == "return" else 1 / 0 if how == "raise" else sys.exit(how)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+def exit_with(code): sys.exit(code)
+def exit_on_sigterm(i):
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    (HERE / "up").touch()
+    time.sleep(60)
+def close_all(i):
+    os.closerange(3, 1024)
+    FILES.extend(open(HERE / "reused", "a") for _ in range(30))
+    return i
+def row(i): ROWS.write(f"{i}\\n")
+def fill(i): FILES.append(open(HERE / "full", "w")); FILES[0].write("x"); limit_files()
+def limit_files():
+    import resource
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
+def upload(i):
+    POOL.submit(int)
+    threading.Timer(0.2, (HERE / "uploaded").touch).start()
+def hang(i):
+    threading.Thread(target=time.sleep, args=(600,), name="endless").start()
+    return os.getpid()
+def register(i):
+    FILES.append(gzip.open(HERE / "rows.gz", "wt"))
+    POOL.submit(lambda: (time.sleep(0.2), FILES[0].write("thread ")))
+    atexit.register(FILES[0].write, "atexit ")
+    multiprocessing.util.Finalize(None, FILES[0].write, ("finalizer",), exitpriority=1)
+    return os.getpid()
+"""
+
+
+@pytest.fixture
+def endings(tasks):
+    (tasks / "endings.py").write_text(ENDINGS)
+    return lambda placement, name, stop=1, **fields: python(
+        placement, f"endings:{name}", stop, path=[tasks], **fields
+    )
+
+
+async def test_a_forked_child_exits_like_a_program_and_stores_no_result(start, leader, endings):
+    executor = await start(leader)
+
+    leader.assign(endings(1, "fork", 5, items=msgpack.encode([3, None, "text", "raise", "return"])))
+    await leader.until(lambda: len(leader.ends()) == 5)
+
+    assert leader.results(1) == {0: 3, 1: 0, 2: 1, 3: 1, 4: 0}
+    assert not (executor.data_dir / "results/1").exists()
+
+
+async def test_exit_code_0_is_a_success_unless_the_task_was_stopped(start, leader, tasks, endings):
+    await start(leader)
+
+    leader.assign(endings(1, "exit_with", 4, items=msgpack.encode([0, None, 2, ""])))
+    leader.assign(endings(2, "exit_on_sigterm", grace_ms=60_000))
+    await eventually((tasks / "up").exists)
+    leader.revoke(2)
+    await leader.until(lambda: len(leader.ends()) == 5)
+
+    assert leader.results(1) == {0: None, 1: None}
+    assert leader.ends()[2, 0].kind == "canceled"
+
+
+async def test_a_function_may_close_all_descriptors(start, leader, tasks, endings):
+    await start(leader)
+
+    leader.assign(endings(1, "close_all", 3))
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    assert leader.results(1) == {0: 0, 1: 1, 2: 2}
+    assert not (tasks / "reused").read_text()
+
+
+async def test_a_task_succeeds_after_its_threads_have_ended_and_its_files_are_written(start, leader, tasks, endings):
+    await start(leader)
+
+    leader.assign(endings(1, "row", 100))
+    await leader.until(lambda: len(leader.ends()) == 100)
+    assert (tasks / "rows").read_text().split() == [str(i) for i in range(100)]
+
+    leader.assign(endings(2, "upload", grace_ms=600_000))
+    await leader.until(lambda: leader.ends(2))
+    assert (tasks / "uploaded").exists()
+
+    leader.assign(endings(3, "fill"))
+    await leader.until(lambda: leader.ends(3))
+    assert leader.ends()[3, 0].error.startswith("a file that this task has left open cannot be written")
+
+
+@pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
+async def test_a_worker_process_exits_like_a_program(start, leader, tasks, endings, reason):
+    executor = await start(leader, worker={"tasks-max": int(reason == "recycled")})
+    leader.assign(endings(1, "register", grace_ms=60_000))
+    await leader.until(leader.ends)
+
+    if reason == "job ended":
+        leader.send(ended=pb.Ended(job_uids=[1]))
+    elif reason == "executor stopped":
+        executor.signal(signal.SIGTERM)
+    await eventually(lambda: not alive(leader.results(1)[0]))
+
+    assert gzip.decompress((tasks / "rows.gz").read_bytes()) == b"thread atexit finalizer"
+
+
+async def test_a_thread_that_does_not_end_is_named_in_the_log_and_killed(start, leader, endings):
+    executor = await start(leader)
+    leader.assign(endings(1, "hang", grace_ms=50))
+    await leader.until(leader.ends)
+
+    leader.send(ended=pb.Ended(job_uids=[1]))
+
+    await eventually(lambda: not alive(leader.results(1)[0]))
+    assert "may be killed: endless;" in (executor.data_dir / "logs/1/g/0.1.err").read_text()

@@ -1,10 +1,13 @@
 """Calls a user's function in a worker process."""
 
+import os
 from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
-_UNFINISHED = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})  #: types of values that are not results
+from tiflow.spec.python.exiting import exit_process
+
+_GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 
@@ -12,16 +15,25 @@ is_importing = False  #: whether this is a worker process that is importing a us
 def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call a function and return its value. An `async def` function runs in a new event loop.
 
-    Raises the function's exceptions, and TypeError if it returns a generator.
+    Raises the function's exceptions, and TypeError if it returns a generator. A child that the function forks
+    exits when it leaves the function.
     """
-    value = function(*args, **kwargs)
-    kind = type(value)
-    if kind not in _UNFINISHED:
-        return value
-    if kind is CoroutineType:
-        import asyncio  # imported late: few functions need it
+    pid = os.getpid()
+    try:
+        value = function(*args, **kwargs)
+        kind = type(value)
+        if kind is CoroutineType:
+            import asyncio  # imported late: few functions need it
 
-        return asyncio.run(value)
+            value = asyncio.run(value)
+    except BaseException as error:
+        if os.getpid() != pid:
+            exit_process(error)
+        raise
+    if os.getpid() != pid:
+        exit_process()
+    if kind not in _GENERATORS:
+        return value
     raise TypeError(f"cannot pickle {kind.__name__!r} object: the function has `yield`; return a list of its values")
 
 

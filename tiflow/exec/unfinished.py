@@ -1,0 +1,93 @@
+"""Work that a function leaves when it returns: running threads, and data in the buffers of open files. A worker
+process completes it before it reports the task, so that the tasks that follow can rely on it."""
+
+import fcntl
+import io
+import os
+import stat
+import sys
+import threading
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+from weakref import WeakSet
+
+from tiflow.spec.python.exiting import BUFFERS, open_files
+
+#: the running threads; `threading.enumerate` would slow down short tasks
+threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
+
+
+def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[str]:
+    """Wait for the threads that are neither `older` nor daemons. Return the names of those that still run."""
+    until_s = time.monotonic() + timeout_s
+    while True:
+        # the threads of a ThreadPoolExecutor wait for further work until the process exits
+        pooled = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
+        new = [
+            thread
+            for thread in threading.enumerate()
+            if not (thread.daemon or thread in older or thread in pooled or thread is threading.current_thread())
+            and type(thread).__module__ != "concurrent.futures.process"
+        ]
+        if not new or time.monotonic() >= until_s:
+            return [thread.name for thread in new]
+        with suppress(RuntimeError):  # it is just starting
+            new[0].join(until_s - time.monotonic())
+
+
+class Files:
+    """The regular files that tasks keep open for writing, for example in a global variable."""
+
+    def __init__(self) -> None:
+        self._descriptors = _written_files()  #: at the last search
+        self._own = set(self._descriptors)
+        self._files: WeakSet[Any] = WeakSet()
+        self._count = 0  #: of the files that the last search found
+
+    def flush(self, *, search: bool) -> None:
+        """Flush the known files. `search`: look for new ones first, which takes longer than a short task. Raises
+        OSError."""
+        if search:
+            self._search()
+        for file in list(self._files) if self._count else ():
+            try:
+                file.flush()
+            except ValueError:  # closed
+                self._files.discard(file)
+
+    def _search(self) -> None:
+        descriptors = _written_files()
+        if descriptors == self._own:
+            self._files.clear()
+        elif descriptors != self._descriptors or len(self._files) != self._count or self._has_closed():
+            numbers = {fd for fd, _ in descriptors - self._own}
+            self._files = WeakSet(file for file in open_files() if _descriptor(file) in numbers)
+        self._descriptors, self._count = descriptors, len(self._files)
+
+    def _has_closed(self) -> bool:
+        """Whether a file was closed: it may have been opened again, with the same descriptor."""
+        return any(_descriptor(file) < 0 for file in self._files)
+
+
+def _descriptor(file: Any) -> int:
+    """Return the descriptor of an open file from `open`; -1 for others: a flush would change a compressed file."""
+    with suppress(ValueError, OSError, AttributeError):
+        buffer = file.buffer if type(file) is io.TextIOWrapper else file
+        if type(buffer) in BUFFERS and type(buffer.raw) is io.FileIO:
+            return buffer.raw.fileno()
+    return -1
+
+
+def _written_files() -> set[tuple[int, int]]:
+    """Return descriptor and inode of the regular files that are open for writing."""
+    found = set()
+    with suppress(OSError):  # a task has used up the descriptors
+        for fd in map(int, os.listdir("/proc/self/fd")):
+            try:
+                if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE and stat.S_ISREG((status := os.fstat(fd)).st_mode):
+                    found.add((fd, status.st_ino))
+            except OSError:  # the descriptor of the directory itself
+                continue
+    return found

@@ -1,0 +1,61 @@
+"""Ends a forked process as Python ends a program. The interpreter cannot do it: it would also finalize the objects of
+the process that this one was forked from."""
+
+import _io
+import atexit
+import gc
+import io
+import os
+import sys
+import threading
+from contextlib import suppress
+from typing import Any, Never
+
+from tiflow.spec.failures import describe, traceback_of
+
+BUFFERS = (io.BufferedWriter, io.BufferedRandom)
+
+
+def exit_code(error: BaseException | None) -> int:
+    """Return the exit code of a program that ends with `error`."""
+    if not isinstance(error, SystemExit):
+        return int(error is not None)
+    return error.code if isinstance(error.code, int) else int(error.code is not None)
+
+
+def exit_process(error: BaseException | None = None, *, join_threads: bool = True) -> Never:
+    """Wait for the threads that are not daemons, call the `atexit` functions, close all files, and exit."""
+    try:
+        if isinstance(error, SystemExit):
+            if not isinstance(error.code, int | None):
+                print(error.code, file=sys.stderr)
+        elif error is not None:
+            sys.stderr.write(traceback_of(error))
+        if join_threads:
+            threading._shutdown()  # type: ignore[attr-defined]
+        atexit._run_exitfuncs()  # including those of logging, weakref.finalize and multiprocessing
+        _close_files()
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(BaseException):  # a task may have replaced it by any object
+                stream.flush()
+        os._exit(exit_code(error) & 0xFF)
+
+
+def open_files() -> list[Any]:
+    """Return the file objects of this process. It is slow: it visits all objects."""
+    return [one for one in gc.get_objects() if issubclass(type(one), _io._IOBase)]
+
+
+def _close_files() -> None:
+    """Close text files first, then layers such as gzip, which write a trailer, and then the buffers below them."""
+    for file in sorted(open_files(), key=lambda file: (type(file) is not io.TextIOWrapper, type(file) in BUFFERS)):
+        try:
+            is_needed = type(file) is not io.FileIO and file.writable() and file.fileno() > 2
+        except Exception:  # noqa: BLE001  it is closed, or only in memory
+            continue
+        try:
+            if is_needed:
+                file.close()
+        except Exception as error:  # noqa: BLE001  the other files must be closed, too
+            sys.stderr.write(f"tiflow: a file cannot be closed: {describe(error)}\n")
