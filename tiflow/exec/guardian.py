@@ -9,6 +9,7 @@ The guardian never waits for a child. Steps that may hang when a command starts,
 network file system, run in the new process (`program.py`). Each child is a subreaper: processes that its program
 starts remain its descendants, even daemons, and become children of the guardian when it exits. So the guardian kills
 every child that it has not started itself, and reports the end of a task when all of these are gone.
+If a command exits on its own, the rest of its process group gets the grace period first: `tee` may still be writing.
 
     agent → guardian   settings (of worker processes), lease, worker, command, signal, kill_all, pids,
                        farewell (the final report, to be sent when the agent has died),
@@ -87,6 +88,9 @@ class Guardian:
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, Message] = {}  #: ended commands that the agent may not know of
+        self._graces: dict[int, tuple[int, int]] = {}  #: commands that were not signaled: grace (ms), timeout (ns)
+        #: exited commands whose process groups still run: end of the wait (ns, CLOCK_BOOTTIME), status, usage
+        self._draining: dict[int, tuple[int, int, resource.struct_rusage]] = {}
         self._killed: dict[int, float] = {}  #: pid → kill time, of killed processes that are not gone
         self._exits: dict[str, tuple[Message, set[int]]] = {}  #: messages to send when these pids are gone
         self._stuck: set[str] = set()  #: children whose stuck processes were reported to the agent
@@ -189,7 +193,8 @@ class Guardian:
         os.environ |= self._settings.env
 
     def _signal(self, pid: int, signum: int) -> None:
-        if signum == signal.SIGKILL:
+        self._graces.pop(pid, None)
+        if signum == signal.SIGKILL or pid in self._draining:
             self._kill(pid)
         elif not procs.kill_group(pid, signum):
             procs.kill(pid, signum)  # just forked: it has no process group yet
@@ -217,6 +222,11 @@ class Guardian:
             self._run_child(guardian, lambda: run(order, fds))
         if "task" in order:
             self._started[token] = (*order["task"], time.monotonic())
+        if order.get("grace_ms"):
+            self._graces[pid] = (
+                order["grace_ms"],
+                order["timeout_ms"] and procs.boot_ns() + order["timeout_ms"] * 10**6,
+            )
         self._tokens[pid] = token
         self._pids[token] = pid
 
@@ -316,6 +326,12 @@ class Guardian:
 
     def _kill(self, pid: int) -> None:
         """Kill a child. Its descendants become children of this process when it is gone."""
+        self._graces.pop(pid, None)
+        if pid in self._draining:
+            self._draining[pid] = (0, *self._draining[pid][1:])
+            self._started.pop(self._tokens[pid], None)  # its exit code is not its outcome
+            self._check_at_s = 0.0
+            return
         if pid not in self._killed:
             self._killed[pid] = self._last_kill_s = now_s = time.monotonic()
             self._check_at_s = min(now_s + CHECK_S, self._check_at_s or math.inf)
@@ -347,7 +363,7 @@ class Guardian:
                 ended = True
                 self._killed.pop(dead[0], None)
                 if dead[0] in self._tokens:
-                    self._note_exit(*dead)
+                    self._note_or_drain(*dead)
                 elif dead[0] in self._cgroup_names:
                     self._forget_launcher(dead[0])
         return ended
@@ -359,12 +375,33 @@ class Guardian:
         if self._cgroups is not None:
             self._cgroups.end(name)
 
-    def _note_exit(self, pid: int, status: int, used: resource.struct_rusage) -> None:
+    def _note_or_drain(self, pid: int, status: int, used: resource.struct_rusage) -> None:
+        grace_ms, timeout_ns = self._graces.pop(pid, (0, 0))
+        if not (grace_ms and procs.kill_group(pid, 0)):
+            self._note_exit(pid, status, used)
+            return
+        now_ns = procs.boot_ns()
+        until_ns = now_ns + grace_ms * 10**6
+        if timeout_ns:  # the wait must not cause a timeout
+            until_ns = min(until_ns, (now_ns + timeout_ns) // 2)
+        self._draining[pid] = until_ns, status, used
+
+    def _check_draining(self) -> None:
+        for pid, (until_ns, status, used) in list(self._draining.items()):
+            is_running = procs.kill_group(pid, 0)
+            if not is_running or procs.boot_ns() >= until_ns:
+                del self._draining[pid]
+                self._note_exit(pid, status, used, is_cut=is_running and until_ns > 0)
+
+    def _note_exit(self, pid: int, status: int, used: resource.struct_rusage, *, is_cut: bool = False) -> None:
+        """`is_cut`: whether other processes of a command still ran at the end of its grace period."""
         token = self._tokens.pop(pid)
         del self._pids[token]
         self._close_output(token)
         exit: Message = {"op": "exit", "token": token, "status": status}
         exit |= {"cpu_us": int((used.ru_utime + used.ru_stime) * 1e6), "memory_bytes": used.ru_maxrss << 10}
+        if is_cut:
+            exit["cut"] = True
         cgroup = self._cgroup_names.pop(pid, token)
         usage = self._cgroups.end(cgroup) if self._cgroups is not None else None
         if usage is not None and not token.startswith("w"):  # worker processes measure each of their tasks
@@ -391,9 +428,13 @@ class Guardian:
         """Kill the processes that exited children have left, and report children that have none left.
 
         /proc may omit a child while another one exits; that exit triggers another check."""
+        self._check_draining()
         if self._cgroups is not None:
             self._cgroups.sweep()
         strays = {pid for pid in procs.children() if pid not in self._tokens and pid not in self._cgroup_names}
+        if strays:
+            spared = self._draining.keys() | self._graces.keys()  # a command may have exited since `_reap`
+            strays = {pid for pid in strays if os.getpgid(pid) not in spared}
         new = strays - self._killed.keys()
         for pid in new:
             self._kill(pid)
@@ -415,6 +456,8 @@ class Guardian:
         self._check_at_s = None
         if self._killed or (self._cgroups is not None and self._cgroups.needs_sweep):
             self._check_at_s = now_s + (CHECK_S if now_s - self._last_kill_s < STUCK_S else STUCK_CHECK_S)
+        if self._draining:  # a process may leave its group without a signal
+            self._check_at_s = now_s + CHECK_S
 
     def _report_stuck(self, now_s: float) -> None:
         stuck = {pid for pid, since_s in self._killed.items() if now_s - since_s >= STUCK_S}

@@ -111,13 +111,17 @@ class GuardianClient:
         fds: Sequence[int],
         task: tuple[int, int] | None,
         secrets: Mapping[str, str],
+        *,
+        grace_ms: int = 0,
+        timeout_ms: int = 0,
     ) -> None:
         """Start a command or a member.
 
         `directory`: working directory instead of `cwd`, if it exists on this machine. `fds`: stdout and stderr, and
         for a member its socket to this process. `task`: placement and index, if the exit code alone is the outcome of
         the task, which the guardian can then report after a crash of this process. `secrets`: further variables,
-        which the guardian passes on unread, because its memory becomes that of later worker processes."""
+        which the guardian passes on unread, because its memory becomes that of later worker processes.
+        `grace_ms`: time for the rest of its process group after it has exited, within `timeout_ms`."""
         message: Message = {
             "op": "command",
             "token": token,
@@ -126,6 +130,8 @@ class GuardianClient:
             "cwd": cwd,
             "directory": directory,
             "limits": asdict(limits),
+            "grace_ms": grace_ms,
+            "timeout_ms": timeout_ms,
         }
         if task is not None:
             message["task"] = task

@@ -278,6 +278,8 @@ class Runner:
             command.child_fds,
             task,
             assignment.secrets,
+            grace_ms=assignment.spec.grace_ms if isinstance(assignment.spec.work, Command) else 0,
+            timeout_ms=assignment.spec.timeout_ms,
         )
         command.close_child_fds()
 
@@ -439,6 +441,11 @@ class Runner:
             await asyncio.to_thread(remove, command.work_dir)  # its files are not kept
         if "excess" in message or "error" in message:
             command.note(f"tiflow: {error}")
+        if "cut" in message:
+            command.note(
+                "tiflow: background processes of this command were killed, and their output may be incomplete;"
+                " wait for them, end them, or change `grace`"
+            )
         result = None
         try:
             result = await command.keep(self.settings.keeper, succeeded=not error)

@@ -194,6 +194,26 @@ async def test_processes_that_a_command_leaves_behind_are_killed(start, leader, 
     await eventually(lambda: not alive(pid))
 
 
+async def test_background_processes_get_the_grace_period_while_other_commands_end(start, leader, tmp_path):
+    executor = await start(leader, slots=2)
+    slow = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done; cat"
+    script = f"exec > >({slow}); echo all; echo $$ >{tmp_path}/new; mv {tmp_path}/new {tmp_path}/pid"
+    leader.assign(assignment(1, Command(("bash", "-c", script), result="stdout"), 0, 1, grace_ms=600_000))
+    await eventually(lambda: (tmp_path / "pid").exists() and not alive(int((tmp_path / "pid").read_text())))
+
+    leader.assign(command(2, "sh", "-c", "sleep 600 &", grace_ms=50))
+    leader.assign(command(3, "sh", "-c", "sleep 600 &", grace_ms=600_000))
+    await leader.until(lambda: leader.started(3))
+    leader.revoke(3)
+    await leader.until(lambda: leader.ends(3))
+    (tmp_path / "go").touch()
+    await leader.until(lambda: len(leader.ends()) == 3)
+
+    assert leader.results(1) == {0: "all\n"}
+    assert [leader.ends()[placement, 0].kind for placement in (2, 3)] == ["succeeded", "canceled"]
+    assert "background processes of this command were killed" in (executor.data_dir / "logs/2/g/0.1.err").read_text()
+
+
 async def test_hidden_and_constantly_forking_processes_of_a_canceled_command_are_killed(start, leader, tmp_path):
     await start(leader, slots=2, limits={"cgroup": "off"})
     leader.assign(command(1, "sleep", "60"))  # a hidden process could belong to this command, too

@@ -167,3 +167,23 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(order, monkeyp
             assert report.cpu_us > 0
         else:
             assert report is None
+
+
+def test_background_processes_are_spared_before_their_command_is_reaped(monkeypatch):
+    agent_end, guardian_end = socket.socketpair()
+    read_end, write_end = os.pipe()
+    with agent_end, guardian_end, open(read_end) as output:
+        guard = guardian.Guardian(guardian_end)
+        guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
+        order = command() | {"argv": ["sh", "-c", "sleep 60 & echo $!"], "grace_ms": 60_000, "timeout_ms": 0}
+        guard._handle(order, [write_end, os.dup(write_end)])
+        (pid,) = guard._pids.values()
+        background = int(output.readline())
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        monkeypatch.setattr(procs, "children", lambda: [pid, background])
+
+        guard._check_killed()
+
+        procs.kill(background, 9)
+        os.waitpid(pid, 0)
+        assert not guard._killed
