@@ -18,7 +18,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
-from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.executors import DamagedResult, ExecutorChannels
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
 from tiflow.terminal import escape
@@ -26,6 +26,7 @@ from tiflow.terminal import escape
 log = logging.getLogger(__name__)
 
 FETCH_S_MAX = 60.0  #: time limit for a result whose executor is alive but does not return it
+DAMAGED_MAX = 3  #: a result that arrives damaged this often is damaged on its executor, so it is lost
 #: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
 #: always wake it up for that
 WAIT_S_MAX = 0.5
@@ -100,12 +101,16 @@ class Fetcher:
             )
         pause_s, give_up_s = 0.1, time.monotonic() + FETCH_S_MAX
         attempt: Callable[[Kept, str], bytes | str] = self._from_store if kept.url else self._from_executor
-        address = kept.address
+        address, damaged = kept.address, 0
         while not stop.is_set():
             try:
                 found = attempt(kept, address)
             except _Missing:
                 return self._lost(kept, missing=True, others_from=None)
+            except DamagedResult as error:
+                found, damaged = str(error), damaged + 1
+                if damaged == DAMAGED_MAX:
+                    return self._lost(kept, missing=True, others_from=None)
             if isinstance(found, bytes):
                 return found
             if not kept.url:
@@ -129,6 +134,8 @@ class Fetcher:
         request = pb.FetchRequest(job_uid=self._uid, group=kept.group, index=kept.index, attempt=kept.attempt)
         try:
             return self._executors.fetch(address, kept.executor, request, kept.size_bytes, kept.sha256)
+        except DamagedResult:
+            raise
         except NotFound as error:
             executor = self._executor(kept.executor)
             if (

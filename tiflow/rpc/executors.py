@@ -16,6 +16,10 @@ LIST_S_MAX = 60.0
 FETCH_BYTES_PER_S_MIN = 1 << 20  #: minimum speed, below which a call fails
 
 
+class DamagedResult(Unavailable):
+    """The received result does not have the size or the digest that its task has reported."""
+
+
 class ExecutorChannels:
     """Reads from executors, through a master if necessary. Thread-safe."""
 
@@ -30,7 +34,7 @@ class ExecutorChannels:
         Raises:
             NotFound: The executor or its store does not have the result.
             FailedPrecondition: The executor does not serve this store.
-            Unavailable: The executor cannot be reached, or the received data is damaged.
+            Unavailable: The executor cannot be reached, or the received data is damaged (DamagedResult).
         """
         timeout_s = FETCH_S_MIN + size_bytes / FETCH_BYTES_PER_S_MIN
         method = "FetchStored" if isinstance(request, pb.StoredRequest) else "FetchResult"
@@ -42,7 +46,7 @@ class ExecutorChannels:
                     break
         data = received.getvalue()
         if len(data) != size_bytes or hashlib.sha256(data).hexdigest() != sha256:
-            raise Unavailable(f"the result from {address} is damaged: received {len(data)} of {size_bytes} bytes")
+            raise DamagedResult(f"the result from {address} is damaged: received {len(data)} of {size_bytes} bytes")
         return data
 
     def files(self, address: str, uid: str, job_uid: int) -> list[pb.KeptFile]:

@@ -576,6 +576,17 @@ def test_a_damaged_result_is_fetched_again(client: Client, master: Any, executor
     assert [result.value for result in client.results("a")] == ["good"]
 
 
+def test_a_result_that_stays_damaged_is_computed_again(client: Client, master: Any, executor: Any):
+    master.add_job("a", 1)
+    master.add_row("a", 0, 1, values(executor.keep(0, encode("good"))), executor="u", address=executor.address)
+    master.end("a")
+    master.executors = [ExecutorInfo(uid="u", name="e0", address=executor.address, state="alive")]
+    executor.damaged = sys.maxsize
+    master.on_rerun = lambda request: master.add_row("a", 0, 1, values("again"), attempt=2)
+
+    assert [result.value for result in client.results("a")] == ["again"]
+
+
 @pytest.mark.parametrize("ordered", [True, False])
 def test_ctrl_c_ends_the_wait_for_a_large_result(client: Client, master: Any, executor: Any, ordered: bool):
     """Even if another thread receives the signal, so that it does not interrupt the wait of the main thread."""
