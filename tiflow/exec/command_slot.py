@@ -7,10 +7,11 @@ import fcntl
 import os
 import struct
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 
 from msgspec import msgpack
 
-from tiflow.exec import layout, logs, outputs, task_user
+from tiflow.exec import logs, task_user
 from tiflow.exec.actions import Run
 from tiflow.exec.last_line import LastLine
 from tiflow.exec.mask import Mask
@@ -27,6 +28,8 @@ _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
 _HEADER = struct.Struct(">BI")
 _TEXT, _BYTES = 0xDB, 0xC6  #: msgpack types str 32 and bin 32
 NOTHING = msgpack.encode(None)  #: result of a command with output files, so that the leader records its executor
+#: removes files that nothing waits for; there may be millions, which must not delay other work
+REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
 
 
 class StdoutResult:
@@ -119,26 +122,19 @@ class CommandSlot:
 
     def note(self, text: str) -> None:
         """Add a line to the stderr log."""
-        self._logs[-1].write(f"{text}\n".encode())
+        self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
 
-    async def keep(self, keeper: Keeper, *, succeeded: bool) -> Result | None:
-        """Store the output files and the result of a command that has exited. Return the result; None: it has none.
-        Raises ResultTooLarge, OSError."""
-        self._read_remaining()
+    async def keep(self, keeper: Keeper) -> Result | None:
+        """Store the result of a command that has succeeded, and return it; None: it has none. Raises ResultTooLarge,
+        OSError."""
         run, assignment = self.run, self.run.assignment
         task = (assignment.job_uid, assignment.group, run.start, assignment.attempt)
-        if assignment.spec.outputs or self._has_left_files():
-            kept = layout.files_path(keeper.data_dir, *task)
-            for line in await asyncio.to_thread(outputs.collect, self.work_dir, assignment.spec.outputs, kept):
-                self.note(line)
-        if not succeeded:
-            return None
         if self.stdout_result is not None:
             return await asyncio.to_thread(self.stdout_result.keep, keeper, *task)
         return NOTHING if assignment.spec.outputs else None
 
     def close(self) -> None:
-        self._read_remaining()
+        self.read_remaining()
         for log in self._logs:
             log.close()
         if self.stdout_result is not None:
@@ -147,7 +143,7 @@ class CommandSlot:
             self.token_file.close()
         discard(self.work_dir)
 
-    def _read_remaining(self) -> None:
+    def read_remaining(self) -> None:
         """Read the remaining output and close the pipes. At most the capacity of a pipe is read, because a daemon
         that the command has started may still write."""
         for fd in self._pipes:
@@ -160,7 +156,7 @@ class CommandSlot:
         self._pipes.clear()
 
     @task_user.file_access()
-    def _has_left_files(self) -> bool:
+    def has_left_files(self) -> bool:
         with contextlib.suppress(OSError), os.scandir(self.work_dir) as entries:
             return next(entries, None) is not None
         return False
@@ -193,7 +189,7 @@ def discard(work_dir: str) -> None:
     except FileNotFoundError:
         pass
     except OSError:  # not empty
-        asyncio.get_running_loop().run_in_executor(None, remove, work_dir)
+        asyncio.get_running_loop().run_in_executor(REMOVER, remove, work_dir)
 
 
 class CannotStart(Exception):

@@ -11,7 +11,7 @@ starts remain its descendants, even daemons, and become children of the guardian
 every child that it has not started itself, and reports the end of a task when all of these are gone.
 If a command exits on its own, the rest of its process group gets the grace period first: `tee` may still be writing.
 
-    agent → guardian   settings (of worker processes), lease, worker, command, signal, kill_all, pids,
+    agent → guardian   settings (of worker processes), lease, worker, command, helper, signal, kill_all, pids,
                        farewell (the final report, to be sent when the agent has died),
                        read (the agent has all data of a child; kill it if it is alive)
     guardian → agent   exit (a child and its descendants are gone), error (it could not be started),
@@ -155,10 +155,10 @@ class Guardian:
                 self._send({"op": "alive"})
             case "settings":
                 self._set_up_workers(message["settings"])
-            case "worker" | "command" if procs.boot_ns() >= self._until_ns:
+            case "worker" | "command" | "helper" if procs.boot_ns() >= self._until_ns:
                 self._send({"op": "lapsed"})
                 self._send({"op": "error", "token": message["token"], "error": "the lease expired", "final": False})
-            case "worker" | "command":
+            case "worker" | "command" | "helper":
                 self._start(message, fds)
             case "signal":
                 pid = self._pids.get(message["token"])
@@ -200,12 +200,15 @@ class Guardian:
             procs.kill(pid, signum)  # just forked: it has no process group yet
 
     def _start(self, order: Message, fds: list[int]) -> None:
-        """Fork a child. `fds` of a worker process: socket, memory, stdout, stderr; of a command: see program.py."""
+        """Fork a child. `fds` of a worker process: socket, memory, stdout, stderr; of a command: see program.py; of a
+        helper: the file for its reply, stdout, stderr."""
         token, guardian = order["token"], os.getpid()
-        self._keep_output_open(token, fds[2:] if order["op"] == "worker" else fds[:2])
+        self._keep_output_open(token, fds[:2] if order["op"] == "command" else fds[-2:])
         try:
             if order["op"] == "worker":
                 self._memories[token] = os.dup(fds[1])
+                pid = os.fork()
+            elif order["op"] == "helper":
                 pid = os.fork()
             elif (launcher := self._launchers.launch(order, fds)) is not None:
                 pid = launcher.pid
@@ -218,7 +221,7 @@ class Guardian:
             self._send({"op": "error", "token": token, "error": reason, "final": False})
             return
         if pid == 0:
-            run = self._run_worker if order["op"] == "worker" else self._run_command
+            run = {"worker": self._run_worker, "command": self._run_command, "helper": self._run_helper}[order["op"]]
             self._run_child(guardian, lambda: run(order, fds))
         if "task" in order:
             self._started[token] = (*order["task"], time.monotonic())
@@ -297,13 +300,9 @@ class Guardian:
             os.write(self._failures_w, line.encode(errors="backslashreplace"))
             os._exit(_NOT_STARTED)
 
-    def _run_worker(self, order: Message, fds: list[int]) -> None:
-        from tiflow.exec import worker
-
-        assert self._settings is not None
-        token = order["token"]
-        procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
-        for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[2:])):
+    def _replace_files(self, outputs: list[int]) -> None:
+        """Set the standard streams and close the guardian's files, in a child that does not execute a program."""
+        for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *outputs)):
             os.dup2(fd, number)
             os.close(fd)
         self._agent.close()
@@ -312,6 +311,23 @@ class Guardian:
             os.close(fd)
         for other in list(self._outputs):
             self._close_output(other)
+
+    def _run_helper(self, order: Message, fds: list[int]) -> None:
+        from tiflow.exec import helpers
+
+        self._replace_files(fds[1:])
+        gc.enable()
+        if self._user is not None:
+            self._user.become()
+        helpers.run(order["function"], order["arguments"], fds[0])
+
+    def _run_worker(self, order: Message, fds: list[int]) -> None:
+        from tiflow.exec import worker
+
+        assert self._settings is not None
+        token = order["token"]
+        procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
+        self._replace_files(fds[2:])
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         gc.enable()
         cgroups = self._cgroups.path if self._cgroups is not None and self._cgroups.memory else ""
@@ -533,6 +549,7 @@ def main() -> None:
     _fork_reaper(agent, lock, path)
     executor.append(os.getpid())
     import tiflow.exec.calls
+    import tiflow.exec.helpers
     import tiflow.exec.worker  # once, not in each worker process
 
     for _ in range(WARM_UPS):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import marshal
 import os
 import signal
@@ -13,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 import structlog
 from msgspec.structs import asdict
 
-from tiflow.exec import guardian_protocol, procs
+from tiflow.exec import guardian_protocol, helpers, procs
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
 from tiflow.spec.model import Limits
@@ -34,6 +35,8 @@ class GuardianClient:
         self._reader = guardian_protocol.Reader(sock)
         self._kill_requests: list[asyncio.Future[None]] = []
         self._pids: asyncio.Future[dict[str, int]] | None = None
+        self._helpers: dict[str, asyncio.Future[Message]] = {}  #: the ends of helper processes, by token
+        self._helper_numbers = itertools.count(1)
         self._on_message: Callable[[Message], None] = lambda message: None
         self._on_death: Callable[[], None] = lambda: None
         self._final_report = ""
@@ -142,6 +145,27 @@ class GuardianClient:
             file.write(marshal.dumps(dict(secrets)))
             self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
 
+    async def run_helper(self, function: str, *arguments: object) -> list[str]:
+        """Call a function of `helpers` in a new process, which is killed if this call is canceled. Raises
+        InvalidArgument, OSError."""
+        token = f"h{next(self._helper_numbers)}"
+        with open(procs.memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
+            unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
+            order = {"op": "helper", "token": token, "function": function, "arguments": arguments}
+            self._send(order, [reply.fileno(), output, output])
+            os.close(unread)
+            os.close(output)
+            ended = self._helpers[token] = asyncio.get_running_loop().create_future()
+            try:
+                message = await ended
+            finally:
+                del self._helpers[token]
+                if ended.cancelled():
+                    self.signal(token, signal.SIGKILL)
+            if "error" in message:
+                raise OSError(message["error"])
+            return helpers.read_reply(reply.fileno())
+
     def signal(self, token: str, signum: int) -> None:
         """Signal a child's process group, if it still exists."""
         self._send({"op": "signal", "token": token, "signal": int(signum)})
@@ -210,6 +234,9 @@ class GuardianClient:
                 if self._pids is not None and not self._pids.done():
                     self._pids.set_result(message["pids"])
             else:
+                ended = self._helpers.get(message.get("token", ""))
+                if ended is not None and not ended.done() and message["op"] != "stuck":
+                    ended.set_result(message)
                 self._on_message(message)
         if self._reader.closed:
             self.detach()

@@ -8,6 +8,7 @@ import resource
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -49,6 +50,7 @@ FILES_PER_SLOT = (
     15  #: sockets, pipes and tokens of three worker processes, one of which writes logs; a command needs fewer
 )
 FILES_PER_BLOCKED = 5  #: files of a task that waits for other jobs: one worker process or command
+OTHER_THREADS = 8  #: periodic checks, and connections
 OTHER_FILES = 100  #: connections, and results and logs that are read
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
 HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
@@ -224,6 +226,8 @@ async def _serve(
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(_exit_on_bug)
+    # a thread for each task that may need one, so that no task waits for the file work of others
+    loop.set_default_executor(ThreadPoolExecutor(slots + BLOCKED_MAX + OTHER_THREADS))
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
     async with _served(config, uid, data_dir, runner, tls, gate), contextlib.AsyncExitStack() as stack:
@@ -386,7 +390,14 @@ async def _served(
 
     server = grpc.aio.server(options=SERVER_OPTIONS)
     service = Server(
-        uid, config, data_dir, runner.agent.runs, runner.members, runner.recent_output, runner.ended_attempts
+        uid,
+        config,
+        data_dir,
+        runner.agent.runs,
+        runner.members,
+        runner.recent_output,
+        runner.ended_attempts,
+        runner.read_items,
     )
     add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
     host = parse_address(config.advertise_addr or config.addr, "advertise-addr")[0]

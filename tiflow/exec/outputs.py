@@ -8,6 +8,7 @@ import shutil
 import stat
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import pairwise
 from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout, task_user
@@ -19,7 +20,6 @@ DEPTH_MAX = 100  #: levels of directories; functions of the standard library rec
 NAMED_MAX = 5  #: file names in a log line
 
 
-@task_user.file_access()
 def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files.
@@ -28,7 +28,7 @@ def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     """
     if patterns:
         os.makedirs(kept, exist_ok=True)  # an empty directory means that the attempt has no output files
-    split = [tuple(part for part in pattern.split("/") if part not in ("", ".")) for pattern in patterns]
+    split = [_split(pattern) for pattern in patterns]
     files = size = left_size = 0
     left: list[str] = []
     beyond: list[str] = []
@@ -98,16 +98,18 @@ def _files(directory: str) -> Iterator[str]:
             yield os.path.relpath(f"{parent}/{name}", directory)
 
 
+def _split(pattern: str) -> tuple[str, ...]:
+    """Return the parts of a pattern, with one `**` for several in a row."""
+    parts = [part for part in pattern.split("/") if part not in ("", ".")]
+    return tuple(part for before, part in pairwise(["", *parts]) if not before == part == "**")
+
+
 def _matches(name: str, pattern: tuple[str, ...]) -> bool:
     """Whether a path, or a directory that contains it, matches. `**` matches any number of directories."""
     end = len(pattern)
 
     def skip(at: set[int]) -> set[int]:
-        for position in sorted(at):
-            while position < end and pattern[position] == "**":
-                position += 1
-                at.add(position)
-        return at
+        return at | {position + 1 for position in at if position < end and pattern[position] == "**"}
 
     at = skip({0})  #: positions in the pattern that the parts so far can have reached
     for part in name.split("/"):

@@ -10,12 +10,13 @@ from typing import Any
 import structlog
 
 from tiflow import shared_store
+from tiflow.errors import InvalidArgument
 from tiflow.exec import capacity, layout, member_protocol, procs, task_user
 from tiflow.exec.actions import Action, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
 from tiflow.exec.attempts import AttemptStore
-from tiflow.exec.command_slot import CannotStart, CommandSlot, StdoutResult, discard, expand_command
+from tiflow.exec.command_slot import REMOVER, CannotStart, CommandSlot, StdoutResult, discard, expand_command
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.journal import Journal
@@ -28,8 +29,10 @@ from tiflow.exec.verdicts import describe_end
 from tiflow.exec.worker import Damaged, Settings
 from tiflow.exec.worker_resources import remove
 from tiflow.exec.workers import WorkerProcess, Workers
+from tiflow.spec.failures import cut
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Command, Framework, Result
 
+COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all
 
 log = structlog.get_logger()
@@ -72,6 +75,8 @@ class Runner:
         self._commands: dict[int, CommandSlot] = {}  #: by slot
         self._by_token: dict[str, int] = {}  #: token → slot, of commands that have not been reported as ended
         self._tokens = 0
+        self._signaled: set[int] = set()  #: slots whose batches were signaled
+        self._collecting: dict[int, asyncio.Timeout] = {}  #: by slot, while output files are being stored
         self._timer: asyncio.TimerHandle | None = None
         self._killed = asyncio.Event()
         self._killed.set()
@@ -170,7 +175,7 @@ class Runner:
             self.end_jobs(job_uids)
             self.recent_output.forget(job_uids)
             self._run_in_background(self.ended_attempts.forget(job_uids))
-        asyncio.get_running_loop().run_in_executor(None, self._remove_jobs, job_uids, groups)
+        asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_jobs, job_uids, groups)
 
     def end_jobs(self, job_uids: Sequence[int]) -> None:
         """End the worker processes of jobs that have ended."""
@@ -210,6 +215,8 @@ class Runner:
 
     def _run(self, run: Run) -> list[Action]:
         """Start a batch. Return further actions if it cannot be started."""
+        self._signaled.discard(run.slot)
+        self._collecting.pop(run.slot, None)
         if isinstance(run.assignment.spec.work, Command):
             try:
                 self._run_command(run)
@@ -299,6 +306,9 @@ class Runner:
         self._signal(slot, signal.SIGTERM)
 
     def _signal(self, slot: int, signum: int) -> None:
+        self._signaled.add(slot)
+        if (limit := self._collecting.pop(slot, None)) is not None:
+            limit.reschedule(asyncio.get_running_loop().time() + COLLECT_S_MAX)
         child = self._commands.get(slot) or self._workers.busy.get(slot)
         if child is not None:
             self._guardian.signal(child.token, signum)
@@ -427,7 +437,11 @@ class Runner:
         # after a signal, the last line is the end of the traceback that faulthandler writes
         if "status" in message and os.WIFEXITED(message["status"]) and (line := worker.last_line(running)):
             error = f"{error}: {line}"
-        await worker.keep_files()
+        if running is not None:
+            try:
+                await self._collect_files(run, running, worker.work_dir, worker.note)
+            except OSError as problem:
+                worker.note(f"tiflow: {problem}")
         worker.close()
         discard(worker.work_dir)
         memory_bytes = message.get("memory_bytes", 0)
@@ -448,10 +462,14 @@ class Runner:
             )
         result = None
         try:
-            result = await command.keep(self.settings.keeper, succeeded=not error)
+            command.read_remaining()
+            if command.run.assignment.spec.outputs or command.has_left_files():
+                await self._collect_files(command.run, command.run.start, command.work_dir, command.note)
+            if not error and self._commands.get(slot) is command:
+                result = await command.keep(self.settings.keeper)
         except (ResultTooLarge, OSError) as problem:
             command.note(f"tiflow: {problem}")
-            error, final = error or str(problem), final or isinstance(problem, ResultTooLarge)
+            error, final = error or cut(str(problem)), final or isinstance(problem, ResultTooLarge)
         if self._commands.get(slot) is not command:
             return  # everything was killed meanwhile
         del self._commands[slot]
@@ -467,6 +485,32 @@ class Runner:
                 slot, number, exit_code, error, final, run_us, now(), result=result, last_line=line, **used
             )
         )
+
+    async def _collect_files(self, run: Run, index: int, work_dir: str, note: Callable[[str], None]) -> None:
+        """Store the output files of a task whose process has exited. This is part of the task, so it ends soon after
+        the task is stopped. Raises OSError."""
+        task = run.assignment
+        kept = layout.files_path(self.settings.data_dir, task.job_uid, task.group, index, task.attempt)
+        limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._signaled else None)
+        try:
+            async with limit:
+                if limit.when() is None:
+                    self._collecting[run.slot] = limit
+                lines = await self._guardian.run_helper("collect", work_dir, task.spec.outputs, kept)
+        except (OSError, InvalidArgument) as error:
+            if task.spec.outputs:  # else only a line of the log is missing
+                reason = "that takes too long" if limit.expired() else error
+                raise OSError(f"the executor cannot store the files of this task: {reason}") from None
+            return
+        finally:
+            if self._collecting.get(run.slot) is limit:
+                del self._collecting[run.slot]
+        for line in lines:
+            note(line)
+
+    async def read_items(self, pattern: str, file: str) -> list[str]:
+        """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
+        return await self._guardian.run_helper("read_items", pattern, file)
 
     async def _member_ended(self, slot: int, member: CommandSlot, message: Message) -> None:
         ended = now()

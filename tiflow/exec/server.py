@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import os
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any, TypeAlias
@@ -22,13 +22,12 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
 from tiflow.spec.items import items_encode
 from tiflow.spec.rules import check_id
-from tiflow.spec.sources import read_items
 
 CHUNK_BYTES = 256 << 10
 LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
 FOLLOW_S = 0.1
 FILES_PER_MESSAGE = 1_000
-SEARCH_ITEMS_S_MAX = 8.0  #: for one `items-glob`; the leader waits for 10 s
+ITEM_READERS_MAX = 16  #: helper processes
 
 _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
@@ -46,6 +45,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         members: Members,
         recent: RecentOutput,
         attempts: AttemptStore,
+        read_items: Callable[[str, str], Awaitable[list[str]]],
     ) -> None:
         self._uid = uid
         self._config = config
@@ -54,7 +54,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._runs = runs
         self._attempts = attempts
         self._members = members
-        self._reader = ThreadPoolExecutor(4, thread_name_prefix="tiflow-items")
+        self._read_items = read_items
+        self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
+        self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
 
     async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
@@ -77,11 +79,13 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, error)
 
     async def ReadItems(self, request: pb.ReadItemsRequest, context: _Context) -> pb.ReadItemsReply:
-        """Read items in a separate thread, because the file system may hang."""
-        loop = asyncio.get_running_loop()
+        """Read items in a helper process, which is killed at the deadline of the call."""
         try:
-            items = await loop.run_in_executor(self._reader, _read_items, request.glob, request.file)
+            async with self._item_readers:
+                items = await self._read_items(request.glob, request.file)
             return pb.ReadItemsReply(items=items_encode(items))
+        except OSError as error:
+            await status.abort(context, Unavailable(f"the items cannot be read: {error}"))
         except TiflowError as error:
             await status.abort(context, error)
 
@@ -124,7 +128,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
         found = outputs.kept(self._data_dir, request.job_uid)
         take = task_user.file_access()(lambda: list(islice(found, FILES_PER_MESSAGE)))
-        while files := await asyncio.to_thread(take):
+        while files := await asyncio.get_running_loop().run_in_executor(self._lister, take):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
@@ -198,10 +202,3 @@ def _streams(stream: str) -> list[str]:
     if stream and stream not in logs.STREAMS:
         raise InvalidArgument(f"stream = {stream!r}: must be stdout, stderr, or empty for both")
     return [stream] if stream else list(logs.STREAMS)
-
-
-@task_user.file_access()
-def _read_items(pattern: str, file: str) -> list[str]:
-    if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block the thread
-        raise InvalidArgument(f"items-file = {file}: must be a regular file")
-    return read_items(pattern, file, SEARCH_ITEMS_S_MAX)

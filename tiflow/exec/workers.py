@@ -19,7 +19,7 @@ from typing import TypeAlias
 import structlog
 from msgspec import msgpack, to_builtins
 
-from tiflow.exec import functions, layout, logs, outputs, procs, streams, worker
+from tiflow.exec import functions, logs, procs, streams, worker
 from tiflow.exec.actions import Assignment, Run
 from tiflow.exec.command_slot import discard
 from tiflow.exec.guardian_client import GuardianClient
@@ -256,18 +256,9 @@ class WorkerProcess:
         self._close_logs()
         self.run = None
 
-    async def keep_files(self) -> None:
-        """Store the output files of the task during which the process died."""
-        position = self.position()
-        if self.run is not None and position is not None:
-            task = self.run.assignment
-            kept = layout.files_path(self._data_dir, task.job_uid, task.group, position[0], task.attempt)
-            try:
-                lines = await asyncio.to_thread(outputs.collect, self.work_dir, task.spec.outputs, kept)
-            except OSError as error:
-                lines = [f"tiflow: the files of this task cannot be stored: {error}"]
-            for line in lines:
-                self._write("stderr", f"{line}\n".encode())
+    def note(self, text: str) -> None:
+        """Add a line to the stderr log of the current task."""
+        self._write("stderr", f"{text}\n".encode(errors="backslashreplace"))
 
     def _read_pipes(self) -> None:
         """Read the available output, at most the capacity of the pipes: a child process may still write."""

@@ -2,6 +2,7 @@
 
 # ruff: noqa: ASYNC240  a test may block
 
+import asyncio
 import contextlib
 import os
 import resource
@@ -14,7 +15,7 @@ import grpc.aio
 import pytest
 from msgspec import msgpack
 
-from tests.unit.exec.conftest import alive
+from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import assignment, command, eventually, python
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
@@ -161,6 +162,30 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
         "tiflow: removed with the task's directory: e.csv, f (13 bytes); `outputs` keeps files\n"
     )
     await eventually(lambda: not any((executor.data_dir / "work").glob("c*")))
+
+
+async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job(start, leader, tmp_path):
+    executor = await start(leader, slots=2)
+    deep = "a/" * 90
+    patterns = ["**/*/" * 40 + f"x{number}" for number in range(100)]
+    leader.assign(command(1, "sh", "-c", f"mkdir -p {deep}; cd {deep}; touch $(seq 1000)", outputs=patterns))
+    await eventually((executor.data_dir / "files/1/g/0.1").exists)
+    leader.revoke(1)
+
+    (tmp_path / "loop").mkdir()
+    for name in "ab":
+        (tmp_path / "loop" / name).symlink_to(".")
+    async with grpc.aio.insecure_channel(executor.address) as channel:
+        read = ExecutorStub(channel).ReadItems
+        endless = pb.ReadItemsRequest(glob=f"{tmp_path}/loop/{'*/' * 30}x")
+        await asyncio.gather(*(read(endless, timeout=0.3) for _ in range(20)), return_exceptions=True)
+        assert (await read(pb.ReadItemsRequest(glob=f"{tmp_path}/loop/*"), timeout=30)).items
+
+    leader.assign(assignment(2, Command(("echo", "hi"), result="stdout"), 0, 1))
+    await leader.until(lambda: len(leader.ends()) == 2)
+
+    assert (leader.ends()[1, 0].kind, leader.results(2)) == ("canceled", {0: "hi\n"})
+    await eventually(lambda: len(descendants(executor.guardian)) == 2)  # the clean worker processes
 
 
 async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
