@@ -250,6 +250,17 @@ def worker(job: JobHandle) -> MemberInfo:
     return job.info().members[1]
 
 
+def test_a_job_master_cannot_start_a_group_of_many_workers(attacked: Cluster):
+    with Rogue(attacked) as rogue:
+        job = answer_with_garbage(rogue, attacked.client())
+        group = GroupSpec("many", Framework("odd", "k"), 2, (b"\x92\x80\x80",), selectors=(advertised("odd"),))
+        start = rogue.channel.unary_unary(api.path(api.StartWorkers))
+
+        with pytest.raises(grpc.RpcError, match="count = 2: must be 1"):
+            start(api.encode_request(api.StartWorkers(job.uid, 1, group)))
+        job.cancel()
+
+
 def test_a_result_that_cannot_be_decoded_fails_its_task(attacked: Cluster):
     with Rogue(attacked) as rogue:
         job = answer_with_garbage(rogue, attacked.client())

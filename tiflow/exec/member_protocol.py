@@ -20,9 +20,11 @@ from tiflow.errors import CLASSES, Internal, NotLeader, TiflowError, Unavailable
 from tiflow.exec.results import Keeper
 from tiflow.framework.port import About, Envelope, Report, Request, Response, WorkerRow
 from tiflow.parts import in_parts
+from tiflow.spec.counting import has_more_values
 from tiflow.spec.model import ErrorText, GroupSpec, Result
 
 FRAME_BYTES_MAX = 16 << 20
+VALUES_MAX = 10_000  #: in a frame of a member, which the agent decodes in its event loop; a report has up to 1,600
 ROWS_BYTES_MAX = 4 << 20  #: total size of the rows in one frame
 ASKED_MAX = 1_024  #: questions that are answered concurrently; the others are refused and can be retried
 ASKED_BYTES_MAX = 64 << 20  #: limit on the total size of these questions
@@ -176,7 +178,8 @@ def _size(row: WorkerRow) -> int:
 
 class Link:
     """One end of the socket. `on_ask` answers questions of the other side, concurrently; errors of `tiflow.errors`
-    that it raises are raised there. `on_note` is called with the notes, in order."""
+    that it raises are raised there. `on_note` is called with the notes, in order. A message with more than
+    `values_max` values is invalid; 0: unlimited."""
 
     def __init__(
         self,
@@ -184,7 +187,9 @@ class Link:
         writer: asyncio.StreamWriter,
         on_ask: Callable[[Question], Awaitable[Answer]],
         on_note: Callable[[Note], None],
+        values_max: int = 0,
     ) -> None:
+        self._values_max = values_max
         self._reader = reader
         self._writer = writer
         self._on_ask = on_ask
@@ -198,9 +203,13 @@ class Link:
 
     @classmethod
     async def open(
-        cls, sock: socket.socket, on_ask: Callable[[Question], Awaitable[Answer]], on_note: Callable[[Note], None]
+        cls,
+        sock: socket.socket,
+        on_ask: Callable[[Question], Awaitable[Answer]],
+        on_note: Callable[[Note], None],
+        values_max: int = 0,
     ) -> Self:
-        return cls(*await asyncio.open_connection(sock=sock), on_ask, on_note)
+        return cls(*await asyncio.open_connection(sock=sock), on_ask, on_note, values_max)
 
     async def run(self) -> None:
         """Handle messages until the other side closes the socket or sends an invalid message. Reading never pauses,
@@ -234,7 +243,7 @@ class Link:
             value = await waiting
         finally:
             self._asked.pop(number, None)
-        return msgpack.decode(value, type=kind) if value else None
+        return msgpack.decode(self._counted(value), type=kind) if value else None
 
     def tell(self, note: Note) -> None:
         self._send(note)
@@ -310,7 +319,13 @@ class Link:
         (length,) = _LENGTH.unpack(await self._reader.readexactly(_LENGTH.size))
         if length > FRAME_BYTES_MAX:
             raise ValueError(f"a frame must have at most {FRAME_BYTES_MAX} bytes, got {length}")
-        return _decoder.decode(await self._reader.readexactly(length)), length
+        return _decoder.decode(self._counted(await self._reader.readexactly(length))), length
+
+    def _counted(self, data: bytes) -> bytes:
+        """Return the data if decoding it is fast. Raises ValueError."""
+        if self._values_max and has_more_values(data, self._values_max):
+            raise ValueError(f"a message must have at most {self._values_max} values")
+        return data
 
 
 def _settle(waiting: "asyncio.Future[bytes]", answer: Answered) -> None:

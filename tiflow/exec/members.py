@@ -36,6 +36,7 @@ from tiflow.framework.port import (
     Request,
     Response,
     WorkerRow,
+    metric_error,
     name_of,
     place_of,
 )
@@ -188,7 +189,7 @@ class Members:
                     if not slot.stopping:  # otherwise its threads have the grace period
                         slot.liveness.give_up("")  # a thread that hangs would keep the process alive
 
-        opened = await Link.open(slot.sock, on_ask, on_note)
+        opened = await Link.open(slot.sock, on_ask, on_note, member_protocol.VALUES_MAX)
         rows = await self._rows_for(slot) if slot.is_master else None
         slot.link = opened
         for note in member_protocol.in_frames(self._begin(slot, rows)):
@@ -288,8 +289,9 @@ class Members:
         if report.status:
             reported.message.status, reported.status_at_s = report.status, time.monotonic()
         del reported.message.samples[:]
-        for sample in report.samples:
-            reported.message.samples.add(name=sample.name, value=sample.value, labels=sample.labels, kind=sample.kind)
+        for one in report.samples:
+            if not metric_error(one.name, one.labels, one.kind):  # a message that is too large would end the session
+                reported.message.samples.add(name=one.name, value=one.value, labels=one.labels, kind=one.kind)
 
     def _next_report(self, slot: MemberSlot) -> _Reported:
         """Return the report about a member, which is sent after the caller has changed it."""

@@ -7,15 +7,18 @@ from msgspec import json
 
 from tiflow.errors import TiflowError
 from tiflow.framework.member import Route
-from tiflow.framework.port import BODY_BYTES_MAX, RESERVED_ROUTES, SAMPLES_MAX, Request, Response, Sample
+from tiflow.framework.port import (
+    BODY_BYTES_MAX,
+    RESERVED_ROUTES,
+    SAMPLES_MAX,
+    Request,
+    Response,
+    Sample,
+    metric_error,
+)
 from tiflow.spec.failures import cut, describe
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")
-LABELS_MAX = 8
-LABEL_CHARS_MAX = 200
-
-_is_name = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}").fullmatch
-_OWN_LABELS = ("job", "worker")
 
 
 class Metrics:
@@ -41,18 +44,13 @@ class Metrics:
         return tuple(self._samples.values())
 
     def _put(self, name: str, value: float, labels: Mapping[str, str], kind: str) -> None:
-        for one in (name, *labels):
-            if not _is_name(one):
-                raise ValueError(f"metric {one[:128]!r}: names consist of letters, digits and _; no digit first")
         if wrong := [label for label, text in labels.items() if not isinstance(text, str)]:
             raise ValueError(f"metric {name}: label {wrong[0]} = {labels[wrong[0]]!r}: must be a string")
-        if len(labels) > LABELS_MAX or any(len(text) > LABEL_CHARS_MAX for text in labels.values()):
-            raise ValueError(f"metric {name}: must have at most {LABELS_MAX} labels of {LABEL_CHARS_MAX} characters")
+        if error := metric_error(name, labels, kind):
+            raise ValueError(error)
         known = self._kinds.get(name, kind)
         if known != kind:
             raise ValueError(f"metric {name}: is already a {known}; give the {kind} another name")
-        if taken := [label for label in _OWN_LABELS if label in labels]:
-            raise ValueError(f"metric {name}: label {taken[0]} is set by tiflow; use another name")
         try:
             number = float(value)
         except (TypeError, ValueError):

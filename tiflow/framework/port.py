@@ -6,7 +6,8 @@ test it is `tiflow.testing`. Values cross this interface as msgpack bytes.
 Each worker is a task group of its own, with the name of the worker. The name of the job master is `""`.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from msgspec import Struct
@@ -20,6 +21,8 @@ BODY_BYTES_MAX: Final = 8 << 20  #: body of a request or response
 CHECKPOINT_BYTES_MAX: Final = 4 << 20
 STATUS_BYTES_MAX: Final = 16 << 10
 SAMPLES_MAX: Final = 64  #: metrics per member
+LABELS_MAX: Final = 8  #: per metric
+LABEL_CHARS_MAX: Final = 200
 GRACE_S_MAX: Final = 3_600
 WORKERS_MAX: Final = POOL_GROUPS_MAX - 1  #: per job; the job master is a group, too
 MASTER: Final = ""  #: name of the job master
@@ -150,6 +153,22 @@ class Sample(Struct, frozen=True):
     value: float
     labels: dict[str, str] = {}
     kind: str = "gauge"  #: gauge or counter
+
+
+def metric_error(name: str, labels: Mapping[str, str], kind: str) -> str:
+    """Return why a metric is refused; "": it is valid. Member, agent and leader all check it, because each gets it
+    from a process that may run any code, and an invalid one would make all of /metrics/jobs unreadable."""
+    if len(labels) > LABELS_MAX or any(len(text) > LABEL_CHARS_MAX for text in labels.values()):
+        return f"metric {name[:128]}: must have at most {LABELS_MAX} labels of {LABEL_CHARS_MAX} characters"
+    for one in (name, *labels):
+        if not _is_name(one):
+            return f"metric {one[:128]!r}: names consist of letters, digits and _; no digit first"
+    if taken := [label for label in ("job", "worker", "__name__") if label in labels]:
+        return f"metric {name}: label {taken[0]} is set by tiflow; use another name"
+    return "" if kind in ("", "gauge", "counter") else f"metric {name}: must be a gauge or a counter"
+
+
+_is_name = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}").fullmatch
 
 
 class Report(Struct, frozen=True):

@@ -176,6 +176,8 @@ class FrameworkService:
             raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
         if (job.uid, request.group.name) not in self._jobs.state.groups:  # otherwise the request adds nothing
             check_share_without_caller(self._jobs.state, job.spec.project, leader.project_share, is_job=False)
+        if request.group.count != 1:  # the limit of groups then limits the workers, which the leader lists often
+            raise InvalidArgument(f"count = {request.group.count}: must be 1; start each worker with its own name")
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
         await self._proposer.propose(_numbered(StartWorkers(request.uid, request.attempt, group), request))
         leader.wake()

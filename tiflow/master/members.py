@@ -6,13 +6,21 @@ opens, and after that only changes.
 """
 
 import asyncio
-import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
-from tiflow.framework.port import FAILED, HANDED_BACK, LOST, MASTER_GROUP, SAMPLES_MAX, STATUS_BYTES_MAX, name_of
+from tiflow.framework.port import (
+    FAILED,
+    HANDED_BACK,
+    LOST,
+    MASTER_GROUP,
+    SAMPLES_MAX,
+    STATUS_BYTES_MAX,
+    metric_error,
+    name_of,
+)
 from tiflow.master.session import Session
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
@@ -104,7 +112,7 @@ class MemberTracker:
         reported.placement, reported.stuck = placement.id, report.stuck[:ERROR_CHARS_MAX]
         if report.status:
             reported.status, reported.status_at_s = report.status, time.monotonic() - report.status_age_ms / 1_000
-        reported.samples = tuple(sample for sample in report.samples if _is_metric(sample))
+        reported.samples = tuple(one for one in report.samples if not metric_error(one.name, one.labels, one.kind))
 
     def record_ends(self, events: Iterable[TaskEvent]) -> None:
         """Record how attempts ended. The events have not been applied yet."""
@@ -250,14 +258,6 @@ def _last_end(member: WorkerTask, reported: _Reported) -> str:
 
 
 _ENDS = {"failed": FAILED, "released": HANDED_BACK, "canceled": HANDED_BACK}
-
-
-def _is_metric(sample: pb.Sample) -> bool:
-    """Whether Prometheus accepts the metric. An invalid one would make all of /metrics/jobs unreadable."""
-    return sample.kind in ("", "gauge", "counter") and all(map(_is_name, (sample.name, *sample.labels)))
-
-
-_is_name = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}").fullmatch
 
 
 def _executor_name(state: State, member: WorkerTask) -> str:

@@ -1,11 +1,16 @@
 """Reports of members to the leader, and the rows of workers that job masters receive."""
 
 import asyncio
+import socket
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
+from tests.unit.exec.test_member_protocol import until
+from tiflow.exec import member_protocol as protocol
 from tiflow.exec.members import Members, MemberSlot
-from tiflow.framework.port import Report
+from tiflow.framework.port import Report, Request, Response, Sample
 from tiflow.rpc import tiflow_pb2 as pb
 
 
@@ -63,3 +68,36 @@ def test_the_last_report_of_an_ended_member_is_sent_only_once():
     assert reported(members) == {(3, 0): b"last", (3, 1): b"b"}
     members.resend_all()
     assert reported(members) == {(3, 1): b"b"}
+
+
+def test_metrics_beyond_the_limits_are_not_sent_to_the_leader():
+    members, large = Members(unused(), {}, unused(), unused()), "x" * 201
+    invalid = Sample(large, 1), Sample("n", 1, {"a": large}), Sample("n", 1, {large: "a"}), Sample("n", 1, kind=large)
+
+    members._take_report(member(3, 0), Report(b"", (*invalid, Sample("valid", 1))))
+
+    assert [sample.name for report in members.take_reports() for sample in report.samples] == ["valid"]
+
+
+async def test_the_agent_decodes_no_message_with_too_many_values():
+    members, slot = Members(unused(), {}, unused(), unused()), cast(Any, member(3, 0))
+    slot.sock, other_end = socket.socketpair()
+    slot.is_master, slot.stopping, slot.end = False, "canceled", None
+    members._begin = lambda *_: protocol.Rows(())  # type: ignore[method-assign, assignment, return-value]
+    many = range(10_000)
+
+    async def answer(_: protocol.Question) -> Response:
+        return Response(headers=dict.fromkeys(map(str, many), ""))
+
+    process = await protocol.Link.open(other_end, answer, lambda note: None)
+    both = asyncio.gather(members._serve(slot), process.run())
+    await until(lambda: hasattr(slot, "link"))
+    with pytest.raises(ValueError, match="at most 10000 values"):
+        await slot.link.ask(protocol.Call("", Request("GET", "/")), Response)
+
+    process.tell(protocol.Reported(Report(b"", tuple(Sample("n", 1) for _ in many))))
+    process.tell(protocol.End())
+    await until(lambda: slot.link.closed or slot.end)
+
+    assert slot.end is None
+    await both

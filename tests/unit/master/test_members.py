@@ -177,7 +177,8 @@ def test_a_job_master_that_does_not_run_gets_no_updates_and_its_reports_are_igno
 
 def test_only_valid_metrics_of_running_attempts_are_shown(harness: Harness):
     good, bad = pb.Sample(name="n", value=2.0, labels={"part": "a"}), pb.Sample(name="no-dash", value=1)
-    harness.report(1, {}, good, bad, pb.Sample(name="n", labels={"a b": "c"}), pb.Sample(name="n", kind="untold"))
+    labeled = [pb.Sample(name="n", labels=labels) for labels in ({"a b": "c"}, {"__name__": "up"}, {"a": "x" * 201})]
+    harness.report(1, {}, good, bad, *labeled, pb.Sample(name="n", kind="untold"))
 
     assert list(harness.tracker.samples()) == [("j", "w/1", good)]
     harness.apply_event("succeeded", 1)
