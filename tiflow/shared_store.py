@@ -41,8 +41,11 @@ def put(url: str, data: bytes) -> None:
     try:
         if "file" in files.protocol:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            files.pipe_file(f"{path}.tmp", data)
-            files.mv(f"{path}.tmp", path)
+            with suppress(FileNotFoundError):
+                os.unlink(f"{path}.tmp")
+            with open(f"{path}.tmp", "xb") as file:  # "wb" would wait if a task has put a named pipe there
+                file.write(data)
+            os.rename(f"{path}.tmp", path)
         else:
             files.pipe_file(path, data)  # object stores write atomically
     except Exception as error:  # fsspec's backends raise errors of their own

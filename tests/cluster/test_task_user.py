@@ -82,6 +82,15 @@ def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
             executor.ReadItems(pb.ReadItemsRequest(file=f"{top}/key"))
 
 
+def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluster):
+    parts = [cluster.data_dir("e1") / name for name in ("work", "results", "files")]
+
+    job = cluster.client().run_command(["chmod", "0", *map(str, parts)], retries_max=0).wait(timeout_s=60)
+
+    assert job.state == "Finished"
+    eventually(lambda: all(part.stat().st_mode & 0o777 == 0o700 for part in parts))
+
+
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     client, data = cluster.client(), cluster.data_dir("e1")
     script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"

@@ -11,6 +11,7 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec import outputs
+from tiflow.exec.trees import open_regular
 from tiflow.spec.model import SPEC_BYTES_MAX
 from tiflow.spec.sources import read_items
 
@@ -19,9 +20,7 @@ REPLY_BYTES_MAX = 16 * SPEC_BYTES_MAX  #: JSON needs up to 12 bytes for a charac
 
 
 def _read_items(pattern: str, file: str) -> list[str]:
-    if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block
-        raise InvalidArgument(f"items-file = {file}: must be a regular file")
-    return read_items(pattern, file, SEARCH_ITEMS_S_MAX)
+    return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
 
 
 _FUNCTIONS: dict[str, Callable[..., list[str]]] = {"collect": outputs.collect, "read_items": _read_items}

@@ -16,7 +16,7 @@ Standard library only: worker processes import this.
 
 import os
 from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -65,7 +65,8 @@ def mark_shared(data_dir: str, job_uid: int) -> None:
     mark = f"{data_dir}/results/{job_uid}/shared"
     if not os.path.exists(mark):
         os.makedirs(os.path.dirname(mark), exist_ok=True)
-        open(mark, "wb").close()
+        with suppress(FileExistsError):
+            open(mark, "xb").close()  # "wb" would wait if a task has put a named pipe there
 
 
 def has_shared(data_dir: str, job_uid: int) -> bool:

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout, task_user
-from tiflow.exec.trees import make_writable
+from tiflow.exec.trees import make_writable, open_regular
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
@@ -78,11 +78,11 @@ def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
 @task_user.file_access()
 def open_kept(path: str, name: str) -> BinaryIO:
     """Open a file in a directory of results or output files. Raises FileNotFoundError, also for paths that leave
-    it, and PermissionError."""
+    it, or another OSError."""
     file = f"{path}/{name}"
     if not os.path.isfile(file) or os.path.realpath(file) != f"{os.path.realpath(path)}/{name}":
         raise FileNotFoundError(name)
-    return open(file, "rb")
+    return open(file, "rb", opener=open_regular)  # a task may have replaced it since the check
 
 
 def _files(directory: str) -> Iterator[str]:

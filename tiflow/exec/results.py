@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from tiflow import shared_store
 from tiflow.exec import layout
+from tiflow.exec.trees import create_file
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, KeptResult, Result
 
 
@@ -44,7 +45,7 @@ class Keeper(Struct, frozen=True):
             return KeptResult(len(data), digest, url)
         try:
             os.makedirs(os.path.dirname(path), exist_ok=True)
-            with open(f"{path}.tmp", "wb") as file:
+            with create_file(f"{path}.tmp") as file:
                 file.write(data)
             os.rename(f"{path}.tmp", path)
         except OSError as error:

@@ -85,9 +85,7 @@ def set_up(name: str, data_dir: str, private: dict[str, str]) -> TaskUser:
     _user = user
     _divide(data_dir, user)
     try:
-        with file_access():
-            for part in _OF_TASKS:
-                os.chmod(os.path.abspath(f"{data_dir}/{part}"), 0o700)  # a task may have changed it
+        restore_modes(data_dir)
     except PermissionError:
         raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory") from None
     for key, path in private.items():
@@ -108,6 +106,16 @@ def file_access() -> Iterator[None]:
     finally:
         _libc.setfsuid(uid)
         _libc.setfsgid(gid)
+
+
+def restore_modes(data_dir: str) -> None:
+    """Reset the modes of the directories of tasks. A task can change them, which would make all others fail. Raises
+    OSError."""
+    with file_access():
+        for part in _OF_TASKS if _user is not None else ():
+            path = os.path.abspath(f"{data_dir}/{part}")
+            if stat.S_IMODE(os.stat(path).st_mode) != 0o700:
+                os.chmod(path, 0o700)
 
 
 def give(fd: int) -> None:

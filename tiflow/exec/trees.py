@@ -1,8 +1,11 @@
 """Directories that tasks have made or changed. Standard library only: worker processes import this."""
 
+import errno
 import os
 import shutil
+import stat
 from contextlib import suppress
+from typing import BinaryIO
 
 
 def remove_tree(path: str) -> None:
@@ -27,6 +30,25 @@ def make_work_dir(path: str) -> None:
     """Create the working directory of a task, even if another task has changed the mode of its parent."""
     make_writable(os.path.dirname(path))
     os.makedirs(path, exist_ok=True)
+
+
+def open_regular(path: str, flags: int) -> int:
+    """An `opener` for a path at which a task can put anything at any time. A plain `open` would wait forever for
+    the other end of a named pipe. Raises OSError."""
+    fd = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY)
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
+        os.close(fd)
+        raise FileNotFoundError(errno.ENOENT, "must be a regular file", path)
+    return fd
+
+
+def create_file(path: str) -> BinaryIO:
+    """Open a new file for writing, instead of anything that a task has put at its path. Raises OSError."""
+    try:
+        return open(path, "xb")
+    except FileExistsError:
+        os.unlink(path)
+        return open(path, "xb")
 
 
 def _flatten(top: str) -> None:

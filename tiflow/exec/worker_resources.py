@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 
 from tiflow.exec import procs, task_user
 from tiflow.exec.cgroups import Cgroups, limit_memory
-from tiflow.exec.trees import make_work_dir, remove_tree
+from tiflow.exec.trees import make_work_dir, make_writable, remove_tree
 from tiflow.spec.model import Limits
 
 _MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
@@ -89,6 +89,7 @@ class WorkDirectory:
 @task_user.file_access()
 def remove(path: str) -> None:
     """Remove a file or a directory tree, as far as possible."""
+    make_writable(os.path.dirname(path))
     with contextlib.suppress(OSError):
         if os.path.isdir(path) and not os.path.islink(path):
             remove_tree(path)

@@ -8,7 +8,7 @@ import math
 import os
 import re
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from time import monotonic
 
 from msgspec.structs import replace
@@ -19,7 +19,9 @@ from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, GroupSpec, JobSpec
 from tiflow.spec.validate import check_not_after
 
 
-def read_items(pattern: str, file: str, limit_s: float = math.inf) -> list[str]:
+def read_items(
+    pattern: str, file: str, limit_s: float = math.inf, opener: Callable[[str, int], int] | None = None
+) -> list[str]:
     """Return the sorted names of the files that match `pattern` or, if that is "", the non-blank lines of `file`.
 
     Both are absolute paths. Raises InvalidArgument if the file cannot be read, or the search takes over `limit_s`.
@@ -37,7 +39,7 @@ def read_items(pattern: str, file: str, limit_s: float = math.inf) -> list[str]:
                 )
         return sorted(names)
     try:
-        with open(file, encoding="utf-8-sig") as source:
+        with open(file, encoding="utf-8-sig", opener=opener) as source:
             text = source.read(SPEC_BYTES_MAX + 1)
     except OSError as error:
         raise InvalidArgument(
