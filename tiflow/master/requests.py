@@ -22,7 +22,13 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tiflow.master.access.authorization import check_placed, check_projects, check_relayed, subject_of
+from tiflow.master.access.authorization import (
+    check_placed,
+    check_projects,
+    check_relayed,
+    subject_of,
+    with_allowed_waiter,
+)
 from tiflow.master.access.gate import Gate
 from tiflow.master.access.limits import Allowance, Limits
 from tiflow.master.offload import INLINE_BYTES_MAX, current_caller, offload
@@ -148,7 +154,7 @@ class Api:
                     about = subject_of(self._reader.state, right, request)
             elif principal.kind == EXECUTOR and right.uid:
                 check_placed(self._reader.state, principal, request)
-            reply = self._handlers[kind](request, caller)
+            reply = self._handlers[kind](with_allowed_waiter(self._reader.state, principal, request), caller)
             reply, outcome = reply if kind.streams else await reply, "OK"
             return reply
         except TiflowError as error:

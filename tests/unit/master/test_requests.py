@@ -1,10 +1,13 @@
 """Every request has a handler with matching types, and is marked correctly as reading or writing."""
 
 from typing import Any, get_args, get_type_hints
+from unittest.mock import Mock
 
 import pytest
 from msgspec import msgpack
 
+from tests.unit.sched.support import Cluster
+from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
 from tiflow.master.access.audit import AuditService
 from tiflow.master.access.joining import JoinService
@@ -16,10 +19,12 @@ from tiflow.master.cluster import ClusterService
 from tiflow.master.framework import FrameworkService
 from tiflow.master.overview import OverviewService
 from tiflow.master.read_relay import ReadRelay
-from tiflow.master.requests import method_name
+from tiflow.master.requests import Api, method_name
 from tiflow.master.service import Service
 from tiflow.master.storage.service import StorageService
-from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, decode_request
+from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
+from tiflow.sched.commands import SetProject
+from tiflow.security.principal import Caller, Principal
 
 #: requests that may have taken effect when their answer is lost
 WRITES = {
@@ -121,3 +126,30 @@ def test_the_error_of_an_invalid_request_names_the_field(kind: type[Request[Any]
         decode_request(kind, msgpack.encode(request_))
 
     assert message in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("role", "projects", "is_kept"),
+    [
+        ("viewer", (), False),
+        ("viewer", ("default", "other"), False),
+        ("submitter", ("other",), False),
+        ("submitter", ("default", "other"), True),
+        ("submitter", (), True),
+    ],
+)
+async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
+    role: str, projects: tuple[str, ...], is_kept: bool
+):
+    cluster = Cluster()
+    cluster.apply(SetProject("other"))
+    waiter = Task("c1", submit(cluster).uid, "master", 0, 1)
+    submit(cluster, "awaited", project="other")
+
+    async def get_job(request: GetJob, caller: Caller) -> Task | None:
+        return request.waiter
+
+    api = Mock(_reader=cluster, _handlers={GetJob: get_job})
+    caller = Caller(Principal("user", "u", role, projects))
+
+    assert await Api._handle(api, GetJob("awaited", waiter=waiter), caller) == (waiter if is_kept else None)

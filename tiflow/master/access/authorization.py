@@ -20,7 +20,7 @@ from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.sched.submissions import parse_token
 from tiflow.security import rights
-from tiflow.security.principal import EXECUTOR, Principal
+from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
 from tiflow.security.rights import Right
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
@@ -53,11 +53,17 @@ async def check_projects(
     unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
     if right.submits or right.adds or unarchives:
         check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
-    if waiter := getattr(request, "waiter", None):  # it would get the priority of that job, and free its slot
-        waiting = reader.state.job_of(waiter.job_uid)
-        if waiting is None or not principal.sees(waiting.spec.project):
-            request = replace(request, waiter=None)
     return request, uid
+
+
+def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
+    """Remove the `waiter` of a request unless the caller could submit to the project of that task. It frees the slot
+    of the task and passes on its priority, even in a request that otherwise only reads."""
+    if (waiter := getattr(request, "waiter", None)) is None:
+        return request
+    job = state.job_of(waiter.job_uid)
+    is_allowed = principal.has_role(SUBMITTER) and principal.sees(job.spec.project if job else "")
+    return request if is_allowed else replace(request, waiter=None)
 
 
 async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
