@@ -451,6 +451,7 @@ class Leader:
     async def read_session(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
         """Process the messages of an executor until its stream ends."""
         pending: set[asyncio.Task[None]] = set()
+        answering: asyncio.Task[None] | None = None
         async for message in messages:
             await self._turns.wait()
             if session.closed:
@@ -474,7 +475,8 @@ class Leader:
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":
-                self._spawn(self._answer_kept(session, message.kept.job_uids))
+                if answering is None or answering.done():  # each may be large; the executor asks again later
+                    answering = self._spawn(self._answer_kept(session, message.kept.job_uids))
             elif kind == "goodbye":
                 await asyncio.gather(*pending)  # commit the last results first
                 if not session.closed:

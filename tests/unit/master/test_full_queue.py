@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -249,4 +250,30 @@ async def test_an_executor_that_reads_slowly_gets_no_new_tasks():
     assert not stage.session.closed
     stage.tasks.append(asyncio.create_task(stage.listen(stage.session)))
     await stage.until(lambda: list(stage.leader.placing.targets()) == ["u1"])
+    await stage.end()
+
+
+async def test_the_leader_holds_one_list_of_kept_jobs_per_executor():
+    stage, asked, may_answer = await Stage().begin(1), list[int](), asyncio.Event()
+
+    async def deleted(uids: list[int]) -> list[int]:
+        asked.extend(uids)
+        await may_answer.wait()
+        return []
+
+    async def send(*uids: int) -> None:
+        for uid in uids:
+            stage.sent.put_nowait(pb.ExecutorMessage(kept=pb.Kept(job_uids=[uid])))
+        stage.heartbeat(uids[0])
+        await stage.until(lambda: uids[0] in stage.leases())
+
+    stage.leader._archive = Mock(deleted=deleted)
+    await send(1, 2, 3)
+    assert asked == [1]
+
+    may_answer.set()
+    await stage.until(lambda: not stage.leader._tasks)
+    await send(4)
+
+    assert asked == [1, 4]
     await stage.end()
