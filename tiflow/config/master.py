@@ -84,6 +84,7 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
     retention: str = "5m"  #: how long finished jobs stay in memory; after that, they are archived
+    active_results_bytes_max: int = 2 << 30  #: see `master.result_limit`; 0: unlimited
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
 
@@ -237,6 +238,8 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raise InvalidArgument(
             f"{where('traces.endpoint')} = {show(url)}: must be a URL, for example http://collector:4318"
         )
+    if (most := config.metadata.active_results_bytes_max) < 0:
+        raise InvalidArgument(f"{where('metadata.active-results-bytes-max')} = {most}: must be 0 (unlimited) or more")
     if config.backup.keep < 1:
         raise InvalidArgument(f"{where('backup.keep')} = {config.backup.keep}: must be at least 1")
     if "://" in config.backup.to:

@@ -36,6 +36,7 @@ from tiflow.master.orders import Orders, Reveal, interruption
 from tiflow.master.placing import Placing
 from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
+from tiflow.master.result_limit import limit_results
 from tiflow.master.session import Session, revoked_tasks
 from tiflow.master.traces import Traces
 from tiflow.master.turns import Turns
@@ -99,6 +100,7 @@ class Leader:
         masters: tuple[str, ...],
         archive: Archive,
         channels: Channels,
+        results_bytes_max: int = 0,
         stretch_s_max: float = 0.0,
         paused: Callable[[], bool] = lambda: False,
         trusts_clock: Callable[[], bool] = lambda: True,
@@ -116,6 +118,7 @@ class Leader:
         self._proposer = proposer
         self._ttl_s = ttl_s
         self._keepalive_s = keepalive_s
+        self._results_bytes_max = results_bytes_max  #: 0: unlimited
         self._masters = masters
         self._archive = archive
         self._leases = Leases(ttl_s, stretch_s_max)
@@ -158,6 +161,8 @@ class Leader:
                 group.create_task(self._grant_leases())
                 group.create_task(self._block_tasks())
                 group.create_task(self.members.run())
+                if most := self._results_bytes_max:
+                    group.create_task(limit_results(self._machine, self._proposer, most, self.wake))
                 if self.traces:
                     group.create_task(self.traces.run())
                 group.create_task(self.rebalancing.run())

@@ -292,6 +292,7 @@ class _Master:
             keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
             stretch_s_max=self.config.keepalive_stretch_max_ms / 1_000,
             masters=tuple(member.address for member in self.members),
+            results_bytes_max=self.config.metadata.active_results_bytes_max,
             archive=archive,
             channels=self.channels,
             paused=lambda: self.comparison.undecided,

@@ -71,6 +71,13 @@ class ResultTable(Mapping[RowKey, ResultRow]):
         """Return the approximate size of all rows in bytes. O(blocks)."""
         return sum(len(packed.data) for packed in self.packed.values()) + sum(map(size_of, self.plain.values()))
 
+    def sizes(self) -> Iterator[tuple[int, int]]:
+        """Yield job uid and approximate size in bytes of each block. The table may change in between."""
+        for packed in list(self.packed.values()):
+            yield packed.uid, len(packed.data)
+        for key in list(self.plain):
+            yield key[0], size_of(self.plain.get(key, ()))
+
     def copy_of(self, uid: int, groups: Iterable[str], from_row: int = 0) -> "ResultTable":
         """Return a table with the blocks of one job, which has these groups, from that of `from_row` on."""
         copy, blocks = ResultTable(), set[int]()

@@ -51,7 +51,7 @@ class SlowRaft(LoneRaft):
 class Stage:
     """A leader, and an executor that runs a task."""
 
-    def __init__(self) -> None:
+    def __init__(self, results_bytes_max: int = 0) -> None:
         self.machine = Machine()
         self.raft = SlowRaft(self.machine)
         self.proposer = Proposer(self.raft, self.machine, FixedClock())  # type: ignore[arg-type]
@@ -64,6 +64,7 @@ class Stage:
             ttl_s=60.0,
             keepalive_s=20.0,
             stretch_s_max=6.0,
+            results_bytes_max=results_bytes_max,
             masters=(),
             archive=None,  # type: ignore[arg-type]
             channels=None,  # type: ignore[arg-type]
