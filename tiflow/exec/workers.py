@@ -168,7 +168,7 @@ class WorkerProcess:
         """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
         started. If a task has overwritten the memory, the index may be outside of the batch, and the time may be
         wrong, but not in the future."""
-        while True:
+        for _ in range(100):  # not forever: a task may overwrite the memory all the time
             position, started_ns = self._words[worker.POSITION], self._words[worker.STARTED_NS]
             if position == self._words[worker.POSITION]:
                 break
