@@ -22,6 +22,7 @@ from tiflow.framework.port import (
     name_of,
 )
 from tiflow.master.session import Session
+from tiflow.master.slices import in_slices
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.commands import TaskEvent
@@ -91,8 +92,9 @@ class MemberTracker:
         while True:
             await self._changed.wait()
             self._changed.clear()
-            for uid, error in self._send_updates().items():
-                await self._fail(uid, error)
+            async for uid, error in in_slices(self._send_updates()):  # a job with 1,000 workers takes milliseconds
+                if error is not None:
+                    await self._fail(uid, error)
             await asyncio.sleep(UPDATE_INTERVAL_S)
 
     # ---- reports
@@ -170,13 +172,16 @@ class MemberTracker:
                 for sample in reported.samples:
                     yield job, name or MASTER_GROUP, sample
 
-    def _send_updates(self) -> dict[int, Exception]:
-        """Send changes to all job masters. Return the errors of jobs for which this failed, by job uid."""
-        state, broken = self._machine.state, {}
+    def _send_updates(self) -> Iterator[tuple[int, Exception | None]]:
+        """Send changes to one job master after the other, and yield the uid of its job and the error, if any. The
+        state may change in between."""
+        state = self._machine.state
         for uid in list(self._sent):
             if uid not in state.framework:
                 del self._sent[uid]
-        for uid in state.framework:
+        for uid in list(state.framework):
+            if uid not in (state := self._machine.state).framework:
+                continue
             job = state.job_of(uid)
             assert job is not None, f"job {uid} is in an index but does not exist"
             placements = list(state.placements_of(uid))
@@ -188,12 +193,12 @@ class MemberTracker:
             try:
                 self._send_update(job, placements, master, session)
             except Exception as error:  # noqa: BLE001  the error affects only this job
-                if not job.closed:
-                    broken[uid] = error
+                yield uid, None if job.closed else error
+            else:
+                yield uid, None
         if len(self._reported) > 2 * len(state.framework) + 1_000:
             self._reported = {key: reported for key, reported in self._reported.items() if key[0] in state.job_ids}
             self._versions = {uid: version for uid, version in self._versions.items() if uid in state.job_ids}
-        return broken
 
     def _send_update(self, job: Job, placements: list[Placement], master: Placement, session: Session) -> None:
         state = self._machine.state

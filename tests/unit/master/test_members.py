@@ -1,11 +1,15 @@
 """The leader sends a job master the state of all its workers once, and then only changes."""
 
+import asyncio
 from typing import Any
 
 import pytest
 from msgspec import msgpack
+from msgspec.structs import replace
 
+from tests.unit.exec.test_member_protocol import until
 from tests.unit.sched.support import Cluster
+from tiflow.master import slices
 from tiflow.master.members import MemberTracker
 from tiflow.master.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
@@ -68,7 +72,7 @@ class Harness:
         self.tracker.take_report(self.session, message)
 
     def updates(self) -> list[tuple[bool, dict[str, pb.Member]]]:
-        self.tracker._send_updates()
+        list(self.tracker._send_updates())
         messages, self.session._outbox = self.session._outbox, []
         assert all((m.members.term, m.members.placement) == (7, self.master.id) for m in messages)
         return [(m.members.whole, {one.name: one for one in m.members.members}) for m in messages]
@@ -144,7 +148,7 @@ def test_a_large_update_is_sent_in_parts(harness: Harness, monkeypatch: pytest.M
     harness.report(0, {"n": "x" * 800})
     harness.report(1, {"n": "y" * 800})
 
-    harness.tracker._send_updates()
+    list(harness.tracker._send_updates())
 
     first, last = [message.members for message in harness.session._outbox]
     assert [(part.whole, part.more, [row.name for row in part.members]) for part in (first, last)] == [
@@ -197,3 +201,20 @@ def test_invalid_reports_and_those_of_other_executors_are_ignored(harness: Harne
     assert all(
         not member.status for member in harness.tracker.status(harness.cluster.state, harness.cluster.state.jobs["j"])
     )
+
+
+async def test_other_work_runs_between_the_updates_of_jobs(harness: Harness, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(slices, "SLICE_S", -1.0)
+    cluster = harness.cluster
+    for id in ("second", "third"):
+        harness.job = cluster.apply(SubmitJob(replace(harness.job.spec, id=id), id, cluster.now_ms))
+        harness.place(MASTER_GROUP, 0, 1)
+    harness.tracker.notify()
+    running, outbox = asyncio.create_task(harness.tracker.run()), harness.session._outbox
+
+    await until(lambda: outbox)
+    assert len(outbox) == 1
+    cluster.apply(SubmitJob(replace(harness.job.spec, id="new"), "new", cluster.now_ms))
+    await until(lambda: len(outbox) == 3 or running.done())
+
+    assert running.cancel()
