@@ -7,8 +7,10 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import pairwise
+from pathlib import PurePath
 from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout, task_user
@@ -17,12 +19,15 @@ from tiflow.exec.trees import make_writable, open_regular
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
 DEPTH_MAX = 100  #: levels of directories; functions of the standard library recurse for each
+KEPT_DEPTH = 3  #: directories above that of an attempt that may be new: see `layout.files_path`
 NAMED_MAX = 5  #: file names in a log line
 
 
 def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files.
+
+    The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
 
     Return lines for the task's log. Raises OSError if a file cannot be moved.
     """
@@ -46,6 +51,10 @@ def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
             os.makedirs(os.path.dirname(target), exist_ok=True)
             make_writable(os.path.dirname(path))
             shutil.move(path, target)
+            _sync(target)
+    if patterns:
+        for parent in (*(parent for parent, _, _ in os.walk(kept)), *map(str, PurePath(kept).parents[:KEPT_DEPTH])):
+            _sync(parent)
     lines = []
     if patterns and not files:
         lines.append(f"no file matches outputs = {list(patterns)}")
@@ -56,6 +65,15 @@ def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     if left:
         lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); `outputs` keeps files")
     return [f"tiflow: {line}" for line in lines]
+
+
+def _sync(path: str) -> None:
+    with suppress(PermissionError):  # the task has made it unreadable, or only the executor may read the directory
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
 
 
 class KeptFile(TypedDict):
