@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import JOINED
@@ -99,7 +100,8 @@ class Enrollment:
             authorities, certificate = channel.call(request)
         write_file(self._ca, authorities, mode=0o644)
         write_file(Path(self._tls.cert_path), certificate, mode=0o644)
-        log.info("executor_joined" if token else "certificate_obtained", name=self._tls.own()[1].name)
+        name = replace(self._tls).own()[1].name  # of the new file, which may not be in use yet
+        log.info("executor_joined" if token else "certificate_obtained", name=name)
 
     def _pin(self, masters: list[str], token: str) -> str:
         """Return the path of the CA that the token names. The token is sent only to a master of this CA."""

@@ -400,8 +400,7 @@ async def _served(
         runner.read_items,
     )
     add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
-    host = parse_address(config.advertise_addr or config.addr, "advertise-addr")[0]
-    if not add_port(server, config.addr, tls, host):
+    if not add_port(server, config.addr, tls):
         raise FailedPrecondition(
             f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use another"
             " address (--addr)"

@@ -17,6 +17,7 @@ import grpc
 from msgspec import Struct, json
 
 from tiflow import stderr
+from tiflow.errors import InvalidArgument
 from tiflow.exec import journal, outbox, salvage
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
@@ -80,14 +81,14 @@ def _send(
     address: str, credentials: Credentials, messages: Sequence[pb.ExecutorMessage], timeout_s: float
 ) -> pb.LeaderMessage | None:
     """Send messages to a master. Return its reply, apart from acknowledgments; None: the master is unavailable."""
-    with open_channel(address, credentials, [("grpc.enable_http_proxy", 0)]) as to_master:
-        try:
+    try:
+        with open_channel(address, credentials, [("grpc.enable_http_proxy", 0)]) as to_master:
             call: Iterator[pb.LeaderMessage] = SessionsStub(to_master).Session(
                 iter(messages), timeout=max(timeout_s, 0.01)
             )
             return next((answer for answer in call if answer.WhichOneof("body") != "events_ack"), None)
-        except grpc.RpcError:
-            return None
+    except (grpc.RpcError, InvalidArgument):  # InvalidArgument: the certificate is being replaced
+        return None
 
 
 def main() -> None:

@@ -400,8 +400,7 @@ class _Master:
 
     @contextlib.asynccontextmanager
     async def _serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
-        host = parse_address(self.config.advertise_addr, "advertise-addr")[0]
-        if not (port := add_port(server, self.config.addr, self.tls, host)):
+        if not (port := add_port(server, self.config.addr, self.tls)):
             raise FailedPrecondition(in_use(self.config.addr, "--addr"))
         self.identity.save_for_clients()
         await server.start()

@@ -1,7 +1,8 @@
 """TLS with the certificates of the cluster's own CA, and the channels and ports that use it.
 
 A URI in a certificate says whose it is. gRPC shows it only to servers, so the certificate of a master also has the
-host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart.
+host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart. While they
+are invalid, for example during a copy, the last valid ones are used.
 """
 
 import hashlib
@@ -9,10 +10,12 @@ import ipaddress
 import os
 import socket
 import ssl
+import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
 
 import grpc
 import grpc.aio
@@ -30,13 +33,29 @@ if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients 
 MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
+RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
 
 
-class Tls(Struct, tag=True):
-    """The certificates of a process, as paths of PEM files."""
+class _Files(NamedTuple):
+    ca: bytes
+    chain: bytes
+    key: bytes
+
+
+class _InUse(Struct):
+    """The files that a process uses, and what it requires of their successors."""
+
+    files: _Files | None = None
+    process: tuple[str, str] | None = None  #: kind and host; None: a client
+    stamp: object = None  #: of the files that were checked last
+    recheck_s: float = float("inf")
+
+
+class Tls(Struct, tag=True, dict=True):
+    """The certificates of a process, as paths of PEM files. Their content is no field, because this is serialized."""
 
     ca_path: str  #: trusted CAs
     cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
@@ -56,21 +75,25 @@ class Tls(Struct, tag=True):
 
     def own(self) -> tuple[str, Principal]:
         """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
-        from tiflow.rpc.certificates import principal_of
-
-        return principal_of(_certificates("cert-path", self.cert_path, self._read()[1])[0])
+        return self._owner(self._files())
 
     def check_process(self, kind: str, host: str) -> Principal:
         """Return the principal of a master or an executor. Raises InvalidArgument for a wrong certificate."""
-        self.check(host)
-        own = self.own()[1]
+        files = self._read()
+        own = self._check_process(files, kind, host)
+        self._in_use.files, self._in_use.process = files, (kind, host)
+        return own
+
+    def _check_process(self, files: _Files, kind: str, host: str) -> Principal:
+        self._check(files, host)
+        own = self._owner(files)[1]
         if own.kind not in (kind, UNVERIFIED):
             raise InvalidArgument(
                 f"cert-path = {self.cert_path}: is the certificate of {own}; create one with `tiflow cert issue DIR "
                 f"NAME --kind {kind} --host {host}`"
             )
         if own.kind == MASTER:
-            self.check(MASTER_HOST)
+            self._check(files, MASTER_HOST)
         return own
 
     def identify(self, chain_pem: bytes) -> Principal:
@@ -83,7 +106,7 @@ class Tls(Struct, tag=True):
         from tiflow.rpc.certificates import common_name, is_signed, principal_of
 
         chain = _certificates("certificate", "of the caller", chain_pem)
-        if not is_signed(chain, _certificates("ca-path", self.ca_path, self._read()[0])):
+        if not is_signed(chain, _certificates("ca-path", self.ca_path, self._files().ca)):
             raise Unauthenticated("the CA of this cluster has not signed your certificate; use another one")
         if self.allowed_cn and (name := common_name(chain[0])) not in self.allowed_cn:
             raise PermissionDenied(
@@ -103,17 +126,18 @@ class Tls(Struct, tag=True):
 
     def check(self, host: str | None = None) -> None:
         """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
+        self._check(self._files(), host)
+
+    def _parse(self, files: _Files) -> tuple[list["x509.Certificate"], list["x509.Certificate"]]:
+        """Return the CAs and the chain. Raises InvalidArgument."""
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-        from tiflow.rpc.certificates import is_signed
-
-        ca_pem, chain_pem, key_pem = self._read()
-        authorities = _certificates("ca-path", self.ca_path, ca_pem)
+        authorities = _certificates("ca-path", self.ca_path, files.ca)
         if not self.cert_path:
-            return
-        chain = _certificates("cert-path", self.cert_path, chain_pem)
+            return authorities, []
+        chain = _certificates("cert-path", self.cert_path, files.chain)
         try:
-            key: Any = load_pem_private_key(key_pem, None)
+            key: Any = load_pem_private_key(files.key, None)
         except (ValueError, TypeError) as error:
             raise InvalidArgument(
                 f"key-path = {self.key_path}: must be a PEM key without a password ({error})"
@@ -123,6 +147,14 @@ class Tls(Struct, tag=True):
                 f"key-path = {self.key_path}: does not match cert-path = {self.cert_path}; use the key of this "
                 "certificate"
             )
+        return authorities, chain
+
+    def _check(self, files: _Files, host: str | None) -> None:
+        from tiflow.rpc.certificates import is_signed
+
+        authorities, chain = self._parse(files)
+        if not chain:
+            return
         first, last, now = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc, datetime.now(UTC)
         if not first <= now <= last:
             raise InvalidArgument(
@@ -142,46 +174,35 @@ class Tls(Struct, tag=True):
             )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return credentials for a connection, with the current content of the files."""
-        ca, chain, key = self._read()
+        """Return credentials for a connection, with the last valid files."""
+        ca, chain, key = self._files()
         return grpc.ssl_channel_credentials(ca, key, chain)
 
-    def server_credentials(self, host: str | None = None) -> grpc.ServerCredentials:
-        """Return credentials for a port. Changed files are used from the next handshake on, if valid for `host`."""
-        import structlog
-
-        log = structlog.get_logger()
-        seen = self.stamp()
+    def server_credentials(self) -> grpc.ServerCredentials:
+        """Return credentials for a port. Renewed files are used from the next handshake on."""
+        used = self._files()
 
         def configuration() -> Any:
-            ca, chain, key = self._read()
-            chain = b"\n".join((chain, ca))  # for `fetch_authority`
-            return grpc.ssl_server_certificate_configuration([(key, chain)], guest.CERTIFICATE + ca)
+            chain = b"\n".join((used.chain, used.ca))  # for `fetch_authority`
+            return grpc.ssl_server_certificate_configuration([(used.key, chain)], guest.CERTIFICATE + used.ca)
 
         def renewed() -> Any:
-            nonlocal seen
-            stamp = self.stamp()
-            if stamp == seen:
-                return None
-            seen = stamp
-            try:
-                self.check(host)
-                new = configuration()
-            except InvalidArgument as error:
-                log.error("certificates_not_renewed", reason=str(error))
-                return None
-            log.info("certificates_renewed", cert_path=self.cert_path)
-            return new
+            nonlocal used
+            before, used = used, self._files()
+            return None if used == before else configuration()
 
         return grpc.dynamic_ssl_server_credentials(configuration(), renewed, require_client_authentication=True)
 
     def context(self, *, server_side: bool) -> ssl.SSLContext:
-        """Return a context for a connection without gRPC, with the current files. Raises OSError."""
+        """Return a context for a connection without gRPC, with the last valid files. Raises OSError."""
+        files = self._files()
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_verify_locations(self.ca_path)
+        context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
         if self.cert_path:
-            context.load_cert_chain(self.cert_path, self.key_path)
+            with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
+                file.write(b"\n".join((files.key, files.chain)))
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return context
 
     def explain(self, address: str, details: str) -> str:
@@ -218,7 +239,8 @@ class Tls(Struct, tag=True):
         from cryptography import x509
 
         host, _, port = address.rpartition(":")
-        context = self.context(server_side=False)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=self._files().ca.decode("ascii", "ignore"))
         context.check_hostname = False  # the names are returned, and not checked
         context.set_alpn_protocols(["h2"])
         with socket.create_connection((host.strip("[]"), int(port)), CHECK_S_MAX) as raw:
@@ -231,26 +253,59 @@ class Tls(Struct, tag=True):
         names = context.auth_context().get("x509_subject_alternative_name", ())
         return any(covers(name.decode(errors="replace"), host) for name in names)
 
-    def stamp(self) -> tuple[tuple[int, int], ...]:
-        """Return a value that changes when a file changes."""
-        stamps = []
-        for path in (self.ca_path, self.cert_path, self.key_path):
-            try:
-                stat = os.stat(path)
-            except OSError:
-                stamps.append((0, 0))
-            else:
-                stamps.append((stat.st_mtime_ns, stat.st_ino))
-        return tuple(stamps)
+    def stamp(self) -> int:
+        """Return a value that changes when renewed files come into use."""
+        return hash(self._files())
 
-    def _read(self) -> tuple[bytes, bytes, bytes]:
+    @cached_property
+    def _in_use(self) -> _InUse:
+        return _InUse()
+
+    def _files(self) -> _Files:
+        """Return the last valid files. Raises InvalidArgument if there never were any.
+
+        Each connection gets its files here, because gRPC aborts the process if it gets an empty key."""
+        in_use, stamp = self._in_use, tuple(map(_stamp, (self.ca_path, self.cert_path, self.key_path)))
+        if (used := in_use.files) is None:
+            self._parse(used := self._read())
+            in_use.files, in_use.stamp = used, stamp
+        elif stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s:
+            in_use.stamp, in_use.recheck_s = stamp, float("inf")
+            in_use.files = used = self._renewed(used)
+        return used
+
+    def _renewed(self, used: _Files) -> _Files:
+        """Return the files on the disk if they can replace the used ones, and otherwise those."""
+        process = self._in_use.process
+        try:
+            if (files := self._read()) == used:
+                return used
+            if process is None:
+                self._check(files, None)
+                return files
+            old, new = self._owner(used)[1], self._check_process(files, *process)
+            if new.kind != MASTER and (new.kind, new.name) != (old.kind, old.name):  # the leader knows it by name
+                raise InvalidArgument(
+                    f"cert-path = {self.cert_path}: is now for {new}, and was for {old}; restart this process to use it"
+                )
+        except InvalidArgument as error:
+            self._in_use.recheck_s = time.monotonic() + RECHECK_S
+            if process is not None:  # the log of a client would go to the output of its program
+                _log().error("certificates_not_renewed", throttle="tls", reason=str(error))
+            return used
+        _log().info("certificates_renewed", cert_path=self.cert_path)
+        return files
+
+    def _owner(self, files: _Files) -> tuple[str, Principal]:
+        from tiflow.rpc.certificates import principal_of
+
+        return principal_of(_certificates("cert-path", self.cert_path, files.chain)[0])
+
+    def _read(self) -> _Files:
+        ca = _read("ca-path", self.ca_path)
         if not (self.cert_path or self.key_path):
-            return _read("ca-path", self.ca_path), guest.CERTIFICATE, guest.key()
-        return (
-            _read("ca-path", self.ca_path),
-            _read("cert-path", self.cert_path),
-            _read("key-path", self.key_path),
-        )
+            return _Files(ca, guest.CERTIFICATE, guest.key())
+        return _Files(ca, _read("cert-path", self.cert_path), _read("key-path", self.key_path))
 
 
 Credentials: TypeAlias = Tls | LocalKey | None  #: None: a client without TLS, or an insecure process
@@ -295,14 +350,28 @@ def fetch_authority(address: str, digest: str) -> bytes | None:
     )
 
 
-def add_port(server: grpc.aio.Server, address: str, tls: Tls | None, host: str | None = None) -> int:
-    """Let a server listen on an address, and return the port; 0 if this fails. `host` is its name for clients."""
+def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:
+    """Let a server listen on an address, and return the port; 0 if this fails."""
     try:
         if tls is None:
             return int(server.add_insecure_port(address))
-        return int(server.add_secure_port(address, tls.server_credentials(host)))
+        return int(server.add_secure_port(address, tls.server_credentials()))
     except RuntimeError:
         return 0
+
+
+def _log() -> Any:
+    import structlog
+
+    return structlog.get_logger()
+
+
+def _stamp(path: str) -> tuple[int, ...]:
+    try:
+        stat = os.stat(path)
+    except OSError:
+        return ()
+    return stat.st_ctime_ns, stat.st_size, stat.st_ino
 
 
 def _read(key: str, path: str) -> bytes:

@@ -14,7 +14,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition
 from tiflow.rpc.tls import Tls
 from tiflow.values import parse_address
 
@@ -99,12 +99,7 @@ class _Tls:
 
     def context(self) -> ssl.SSLContext:
         if (stamp := self._tls.stamp()) != self._stamp:
-            self._stamp = stamp
-            try:
-                self._tls.check()
-                self._context = self._load()
-            except (InvalidArgument, OSError) as error:
-                log.error("certificates_not_renewed", reason=str(error))
+            self._context, self._stamp = self._load(), stamp
         return self._context
 
     def _load(self) -> ssl.SSLContext:

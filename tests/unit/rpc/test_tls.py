@@ -127,7 +127,8 @@ def test_other_failures_are_not_explained_by_certificates(tls: Tls, serve: Calla
 def test_a_renewed_certificate_for_another_host_is_ignored(tls: Tls, tmp_path: Path):
     server = grpc.server(ThreadPoolExecutor(1))
     ours = Tls(*certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1))
-    port = server.add_secure_port("127.0.0.1:0", ours.server_credentials("127.0.0.1"))
+    ours.check_process("executor", "127.0.0.1")
+    port = server.add_secure_port("127.0.0.1:0", ours.server_credentials())
     server.start()
     try:
         assert tls._names_at(f"127.0.0.1:{port}") == ["127.0.0.1"]
@@ -137,6 +138,44 @@ def test_a_renewed_certificate_for_another_host_is_ignored(tls: Tls, tmp_path: P
         assert tls._names_at(f"127.0.0.1:{port}") == ["127.0.0.1", "new.example"]
     finally:
         server.stop(0).wait()
+
+
+@pytest.mark.parametrize("damage", ["empty key", "empty certificate", "empty CA", "no key", "other key", "renamed"])
+def test_all_connections_use_the_last_valid_files(tls: Tls, tmp_path: Path, serve: Callable[[Tls], str], damage: str):
+    ours = Tls(*certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1))
+    ca, certificate, key = map(Path, (ours.ca_path, ours.cert_path, ours.key_path))
+    first, authority = ours.check_process("executor", "127.0.0.1"), ca.read_bytes()
+    address, stamp = serve(ours), ours.stamp()
+    other = certificates.issue(tmp_path, named("e1"), ["127.0.0.1"], days=1)
+    contents = {
+        "empty key": {key: b""},
+        "empty certificate": {certificate: b""},
+        "empty CA": {ca: b""},
+        "other key": {key: Path(other.key_path).read_bytes()},
+        "renamed": {key: Path(other.key_path).read_bytes(), certificate: Path(other.cert_path).read_bytes()},
+    }
+    if damage == "no key":
+        key.unlink()
+    for path, content in contents.get(damage, {}).items():
+        path.write_bytes(content)
+
+    assert (ours.stamp(), ours.own()[1]) == (stamp, first)
+    ours.context(server_side=True)
+    options = [("grpc.ssl_target_name_override", "127.0.0.1")]
+    with open_channel(address, ours, options, to_master=False) as channel, pytest.raises(grpc.RpcError) as caught:
+        channel.unary_unary("/any/method")(b"", timeout=30)
+    assert caught.value.code().name == "UNIMPLEMENTED"
+
+    ca.write_bytes(authority)
+    certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1)
+    assert ours.stamp() != stamp
+    assert ours.own()[1].proof_id != first.proof_id
+
+
+def test_an_empty_key_never_reaches_grpc(tls: Tls):
+    Path(tls.key_path).write_bytes(b"")
+    with pytest.raises(InvalidArgument, match="must be a PEM key"):
+        tls.channel_credentials()
 
 
 def test_a_certificate_authority_is_never_replaced_and_only_created_explicitly(tmp_path: Path):
