@@ -8,11 +8,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from cryptography.x509 import load_pem_x509_certificate
 
 import tiflow
 from tests.cluster.harness import Cluster, eventually
 from tests.ports import free_port
-from tiflow.rpc import api
+from tests.principals import named
+from tiflow.rpc import api, certificates
 from tiflow.rpc.certificates import public_key_of
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.tls import Tls
@@ -80,6 +82,15 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
     tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
     with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.PermissionDenied, match="for fleet-2"):
         masters.call(api.IssueCertificate("fleet-3", "node", key))
+
+
+def test_a_renewal_never_expires_earlier(cluster: Cluster):
+    """To a master whose clock is behind, the current certificate looks like this one."""
+    tls = Tls(*certificates.issue(cluster.certificates, named("e5"), ["h"], days=9))
+    before_ms = tls.own()[1].expires_at_ms
+    with MasterChannel(list(cluster.addresses.values()), tls=tls) as masters:
+        _, renewed = masters.call(api.IssueCertificate("", "h", public_key_of(Path(tls.key_path))))
+    assert certificates.principal_of(load_pem_x509_certificate(renewed))[1].expires_at_ms >= before_ms
 
 
 def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):

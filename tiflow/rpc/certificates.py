@@ -32,7 +32,8 @@ from tiflow.values import show
 
 CA: Final = "ca"
 HOSTS_MAX: Final = 64
-CLOCK_SKEW: Final = timedelta(minutes=10)  #: certificates are valid this long before they were created
+#: start of the validity of each certificate. The time of issue would make it useless if the signer's clock is ahead
+VALID_FROM: Final = datetime(1970, 1, 1, tzinfo=UTC)
 CHAIN_MAX: Final = 8
 #: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. A revocation
 #: applies to older certificates, and their validity does not show the exact time.
@@ -239,7 +240,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number((_SERIAL_MARK << 48 | issued_at_ms) << 80 | int.from_bytes(os.urandom(10)))
-        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_before(VALID_FROM)
         .not_valid_after(now + validity)
     )
 

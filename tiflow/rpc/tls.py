@@ -35,6 +35,7 @@ FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
+_WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
 
@@ -216,9 +217,12 @@ class Tls(Struct, tag=True, dict=True):
         try:
             names = self._names_at(address)
         except ssl.SSLCertVerificationError as error:
+            remedy = "use a certificate of this CA, or set ca-path to the CA that signed it"
+            if error.verify_code in _WRONG_TIME:
+                remedy = "renew the certificate, or correct the clock"
             return (
                 f"the certificate of {address} was rejected with ca-path = {self.ca_path} ({error.verify_message}); "
-                "use a certificate of this CA, or set ca-path to the CA that signed it"
+                f"{remedy}"
             )
         except (OSError, ValueError, InvalidArgument):
             return " ".join(details.split())

@@ -4,8 +4,9 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from tests.principals import named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
+from tiflow.master.access.identity import DAYS
 from tiflow.rpc import certificates, guest
 from tiflow.rpc.channel import TIMEOUT_S
 from tiflow.rpc.tls import Tls, covers, open_channel
@@ -74,9 +76,8 @@ def test_a_certificate_of_another_authority_is_refused(tls: Tls, tmp_path: Path)
     assert "was not signed by the CA" in wrong(Tls(tls.ca_path, foreign.cert_path, foreign.key_path))
 
 
-def test_an_expired_certificate_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_an_expired_certificate_is_refused(tmp_path: Path):
     certificates.create_authority(tmp_path, days=1)
-    monkeypatch.setattr(certificates, "CLOCK_SKEW", timedelta(days=3))
     paths = certificates.issue(tmp_path, named("m0"), [], days=-1)
 
     assert "is valid from" in wrong(Tls(*paths))
@@ -115,6 +116,20 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
     assert f"the certificate of {elsewhere} is not that of a master" in message, "although it has the right host"
     assert f"the certificate of {strange} was rejected with ca-path = {tls.ca_path}" in message
     assert "\n" not in message
+
+
+@pytest.mark.parametrize("offset", [timedelta(hours=1), timedelta(days=365), timedelta(days=-50 * 365)])
+def test_what_a_master_signs_with_a_wrong_clock_is_valid_later(
+    tmp_path: Path, serve: Callable[[Tls], str], monkeypatch: pytest.MonkeyPatch, offset: timedelta
+):
+    monkeypatch.setattr(certificates, "datetime", SimpleNamespace(now=lambda _: datetime.now(UTC) + offset))
+    certificates.create_authority(tmp_path, DAYS)
+    tls = Tls(*certificates.issue(tmp_path, named("m0"), ["127.0.0.1"], DAYS))
+
+    tls.check()
+    with open_channel(serve(tls), tls, []) as channel, pytest.raises(grpc.RpcError) as caught:
+        channel.unary_unary("/any/method")(b"", timeout=30)
+    assert caught.value.code().name == "UNIMPLEMENTED"
 
 
 def test_other_failures_are_not_explained_by_certificates(tls: Tls, serve: Callable[[Tls], str]):

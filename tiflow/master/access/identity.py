@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from tiflow.rpc.certificates import Authority
 
 ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
-DAYS = 3_650  #: validity of what a master signs for itself; less would not help, because it has the key of the CA
+#: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer, because
+#: the master has the key of the CA
+DAYS = 36_500
 
 
 class Identity:

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
@@ -62,7 +63,9 @@ class JoinService:
         key = load_public_key(request.public_key)
         # not the time: it must count as older than each revocation that is not applied yet, whatever the clocks say
         executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
-        certificate = authority.sign(key, executor, [request.host], self._ttl)
+        # a renewal never expires before the certificate that it replaces, even if this clock is behind
+        left_s = principal.expires_at_ms / 1_000 - time.time() if principal.kind == EXECUTOR else 0
+        certificate = authority.sign(key, executor, [request.host], max(self._ttl, timedelta(seconds=left_s)))
         if principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(UseToken(principal.proof_id, hashlib.sha256(request.public_key).digest()))
         return authority.trusted(), certificate
