@@ -25,6 +25,9 @@ from tests.upgrade.releases import lead, patch, previous
 from tiflow.meta import schema
 from tiflow.meta.tables import open_engine
 from tiflow.rpc import certificates
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
+from tiflow.rpc.tls import Tls, open_channel
 from tiflow.sched.commands import FORMAT
 from tiflow.security.principal import UNVERIFIED, Principal
 
@@ -194,6 +197,37 @@ def test_old_callers_are_accepted_until_auth_is_required(
         cluster.master_addrs, token=cluster.admin_token(), ca_path=cluster.tls.ca_path if tls else ""
     ) as client:
         assert client.run_command(["true"]).wait().state == "Finished"
+
+
+def test_an_executor_takes_the_name_in_its_new_certificate(
+    new_cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
+):
+    with monkeypatch.context() as context:
+        context.setattr(harness, "Principal", lambda kind, name, *_: Principal(UNVERIFIED, name))
+        security = {"security": {"accept-old-callers": True}}
+        cluster = new_cluster(masters=1, executors=1, tls=True, master_config=security)
+    client = cluster.client()
+    (before,), session = client.executors(), cluster.log("e1").count("session_opened")
+    certificates.issue(cluster.certificates, named("m1"), ["127.0.0.1"], days=1)
+    authority = certificates.Authority(cluster.certificates / "ca.pem", cluster.certificates / "ca-key.pem")
+    renewed = Tls(*authority.issue(cluster.certificates, "e1", named("e7"), ["127.0.0.1"], days=1))
+
+    restart(cluster, "m1", "")
+    eventually(lambda: cluster.log("e1").count("session_opened") > session)
+    assert [(one.name, one.state) for one in client.executors()] == [("e1", "alive")]
+
+    def answer(name: str, incarnation: int) -> str:
+        own = {"uid": before.uid, "address": before.address, "cluster_id": client.cluster_status().cluster_id}
+        hello = pb.Hello(name=name, boot_id="b", slots=1, incarnation=incarnation, gone=bool(incarnation), **own)
+        with open_channel(cluster.addresses["m1"], renewed, []) as channel:
+            first = next(SessionsStub(channel).Session(iter([pb.ExecutorMessage(hello=hello)]), timeout=60))
+        return first.refused.reason or first.WhichOneof("body")
+
+    cluster.kill("e1", SIGTERM)
+    assert answer("e1", before.incarnation) == "expired", "its journal has the former name"
+    assert "tiflow cert issue DIR e1 --kind executor" in answer("e1", 0)
+    assert answer("e7", 0) == "welcome"
+    assert [(one.name, one.uid) for one in client.executors()] == [("e7", before.uid)]
 
 
 def test_the_previous_release_accepts_the_schema_of_the_database(old: Path, tmp_path: Path):

@@ -128,7 +128,8 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         caller = await self._gate.caller("Sessions/Session", context)
         try:
             leader = self._service.leader
-            check_hello(self._service.state, caller.principal, first.hello)
+            is_auth_required = self._gate.authenticator.is_required
+            check_hello(self._service.state, caller.principal, first.hello, is_auth_required=is_auth_required)
             session = await leader.open_session(first.hello, caller)
             if not first.hello.incarnation:
                 self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", "OK", first.hello.name)

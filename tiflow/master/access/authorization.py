@@ -141,16 +141,30 @@ def check_placed(state: State, executor: Principal, request: Any) -> None:
     )
 
 
-def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
-    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any."""
+def check_hello(state: State, executor: Principal, hello: pb.Hello, *, is_auth_required: bool) -> None:
+    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any.
+
+    Until authentication is required, names are not proven anyway. An executor can then take the name in its new
+    certificate, and its running incarnation can go on and report under the former one."""
     if executor.kind != EXECUTOR or executor.proof != "certificate":
         return
-    if hello.name != executor.name:
-        raise PermissionDenied(f"name = {hello.name[:128]}: must be the name in the certificate, {executor.name}")
-    if (known := state.executors.get(hello.uid)) is not None and known.name != hello.name:
+    if hello.name != executor.name and (is_auth_required or not hello.incarnation):
         raise PermissionDenied(
-            f"uid {hello.uid} belongs to executor {known.name}; use that name, or an empty data directory"
+            f"name = {hello.name[:128]}: is not the name in the certificate, {executor.name}; "
+            f"{_how_to_keep(hello.name[:128])}"
         )
+    if is_auth_required and (known := state.executors.get(hello.uid)) is not None and known.name != hello.name:
+        raise PermissionDenied(
+            f"the data directory belongs to executor {known.name}, and the certificate to {executor.name}; "
+            f"{_how_to_keep(known.name)}; or use an empty data directory, without the stored results and logs"
+        )
+
+
+def _how_to_keep(name: str) -> str:
+    return (
+        f"start it with --name {name} and a certificate or token for that name (`tiflow cert issue DIR {name} --kind "
+        f"executor --host HOST`, or `tiflow executor token --name {name}`)"
+    )
 
 
 def field(request: Any, path: str, default: Any) -> Any:

@@ -99,8 +99,9 @@ class AccessService:
         masters = [one for one in await self._ask_masters() if one.auth not in ("required", "optional")]
         late = [f"master {one.name} ({one.auth or 'old or down'})" for one in masters]
         sessions, names = self._reader.leader.sessions, self._reader.state.names
-        proven = {uid for uid, one in sessions.items() if one.key and one.caller.principal.kind == EXECUTOR}
-        late += [f"executor {name}" for name, uid in names.items() if uid not in proven]
+        callers = {uid: one.caller.principal for uid, one in sessions.items() if one.key}
+        proven = {uid: one.name for uid, one in callers.items() if one.kind == EXECUTOR}
+        late += [f"executor {name}" for name, uid in names.items() if proven.get(uid) != name]
         if late:
             raise FailedPrecondition(
                 f"{len(late)} processes have not proven who they are: {', '.join(late[:NAMED_MAX])}; upgrade them, "
