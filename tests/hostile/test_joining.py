@@ -84,6 +84,20 @@ def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: C
         masters.call(api.IssueCertificate("fleet-3", "node", key))
 
 
+def test_a_token_in_the_environment_comes_before_a_certificate_there(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    token, tls = cluster.client().tokens.create("ada", "viewer"), cluster.tls
+    paths = {"ca_path": tls.ca_path, "cert_path": tls.cert_path, "key_path": tls.key_path}
+    monkeypatch.setenv("TIFLOW_TOKEN", token)
+    with tiflow.Client(cluster.master_addrs, **paths) as client:
+        assert client.whoami().name == "ops"
+    for key, path in paths.items():
+        monkeypatch.setenv(f"TIFLOW_{key.upper()}", path)
+    with tiflow.Client(cluster.master_addrs) as client:
+        assert client.whoami().name == "ada"
+
+
 def test_a_renewal_never_expires_earlier(cluster: Cluster):
     """To a master whose clock is behind, the current certificate looks like this one."""
     tls = Tls(*certificates.issue(cluster.certificates, named("e5"), ["h"], days=9))

@@ -188,6 +188,13 @@ def test_old_callers_are_accepted_until_auth_is_required(
     for name in ("m1", "e1") if tls else ("e1",):
         upgrade(name, renews=True)
 
+    paths = {f"TIFLOW_{key.upper()}": getattr(cluster.tls, key) for key in ("cert_path", "key_path") if tls}
+
+    def kind_of_task(client: tiflow.Client) -> str:
+        whoami = [sys.executable, "-c", "import tiflow; print(tiflow.Client().whoami().kind, end='')"]
+        return next(client.run_command(whoami, env=paths, result="stdout").results()).value
+
+    assert kind_of_task(old_client) == UNVERIFIED, "it may do what it could before"
     old_client.require_auth()
 
     with pytest.raises(tiflow.Unauthenticated):
@@ -196,7 +203,7 @@ def test_old_callers_are_accepted_until_auth_is_required(
     with tiflow.Client(
         cluster.master_addrs, token=cluster.admin_token(), ca_path=cluster.tls.ca_path if tls else ""
     ) as client:
-        assert client.run_command(["true"]).wait().state == "Finished"
+        assert kind_of_task(client) == "task", "its token comes before its old certificate"
 
 
 def test_an_executor_takes_the_name_in_its_new_certificate(

@@ -40,6 +40,7 @@ from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.tls import Tls
+from tiflow.security.principal import UNVERIFIED
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.job_file import command
@@ -106,6 +107,8 @@ class Client(JobMethods):
         paths = {"ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
         if not any(paths.values()):
             paths = {name: os.environ.get(f"TIFLOW_{name.upper()}", "") for name in paths}
+        if _is_replaced_by_token(paths):
+            paths |= {"cert_path": "", "key_path": ""}
         self._arguments = addresses, timeout_s, refused_s, paths.copy()
         paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
         self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
@@ -443,6 +446,17 @@ class Client(JobMethods):
                 raise OutcomeUnknown(f"job {first} has not ended after {timeout_s:g} s (jobs left: {len(pending)})")
             time.sleep(min(max(pause_s, POLL_S_MIN * len(pending)), ROUND_PAUSE_S_MAX, left_s))
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
+
+
+def _is_replaced_by_token(paths: dict[str, str]) -> bool:
+    """Whether the environment has both this certificate and a token. One without a role is still needed for the
+    processes of an older release, and `MasterChannel` prefers the token to it."""
+    has_token = os.environ.get("TIFLOW_TOKEN") or os.environ.get("TIFLOW_TOKEN_FILE")
+    if not (has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH")):
+        return False
+    with suppress(InvalidArgument):
+        return Tls(**paths).own()[1].kind != UNVERIFIED
+    return True
 
 
 def reconnect(

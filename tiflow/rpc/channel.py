@@ -66,7 +66,7 @@ class MasterChannel:
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         tls: Certificates for TLS.
-        token: See `ClientToken`. A client with a certificate uses only a token that is given here.
+        token: See `ClientToken`. A client whose certificate has a role uses only a token that is given here.
     """
 
     def __init__(
@@ -82,7 +82,8 @@ class MasterChannel:
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.tls = tls
-        self._token = ClientToken(addresses, token) if token or not (tls and tls.cert_path) else None
+        has_role = tls is not None and tls.cert_path and tls.checks_masters
+        self._token = ClientToken(addresses, token) if token or not has_role else None
         self._name = ((USER, own_name().encode()),) if tls is None else ()
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`

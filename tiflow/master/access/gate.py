@@ -13,7 +13,7 @@ from tiflow.master.access.authentication import Authenticator
 from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, USER, Connections, host_of, printable
 from tiflow.rpc.tls import Tls
 from tiflow.security import rights, tokens
-from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller, Principal
+from tiflow.security.principal import MASTER, STRANGER, TASK, UNVERIFIED, Caller, Principal
 
 REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
 
@@ -56,6 +56,8 @@ class Gate:
             if header and (token := tokens.from_header(header)):
                 principal = await self.authenticator.authenticate(token, None, name or peer)
                 self.authenticator.remember(header, principal)
+                if principal.kind == TASK and not self.authenticator.is_required:
+                    principal = self._as_before_upgrade(principal, context, metadata, name or peer)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)
             else:
@@ -83,6 +85,13 @@ class Gate:
         except PermissionDenied as error:
             self.audit.record(caller.principal, caller.peer, method, error.code)
             raise
+
+    def _as_before_upgrade(self, task: Principal, context: Any, metadata: dict[str, Any], name: str) -> Principal:
+        """A task gets its token without asking, which must not limit it while callers need none."""
+        if self._tls is None:
+            return Principal(UNVERIFIED, name)
+        connected = self.connections.identify(context, metadata)
+        return self.authenticator.check(connected) if connected else task
 
     def _is_master(self, principal: Principal, context: Any) -> bool:
         if principal.kind != UNVERIFIED:
