@@ -25,22 +25,23 @@ class LocalKey(Struct, frozen=True, tag=True):
     name: str
 
     @classmethod
-    def load(cls, kind: str, name: str) -> Self:
-        """Create the key of this user if there is none. Raises FailedPrecondition."""
+    def load(cls, kind: str, name: str, data_dir: str = "") -> Self:
+        """Create the key of this user if there is none. Raises FailedPrecondition.
+
+        A service without a home gets a key in `data_dir`. Only a cluster that accepts old callers works with that."""
         path = (config_dir() / "local-key").absolute()
         try:
-            if not path.exists():
-                write_file(path, os.urandom(KEY_BYTES), replaces=False)
-            is_private = path.stat().st_uid == os.geteuid() and not path.stat().st_mode & 0o077
-            if not is_private or len(_key(str(path))) != KEY_BYTES:
-                raise FailedPrecondition(
-                    f"{path}: is damaged, or not private; remove it, and restart all masters and executors"
-                )
+            try:
+                _create(path)
+            except OSError as error:
+                if not data_dir:
+                    raise
+                import structlog
+
+                structlog.get_logger().warning("local_key_not_shared", reason=_unusable(path, error))
+                _create(path := Path(data_dir, "local-key").absolute())
         except OSError as error:
-            raise FailedPrecondition(
-                f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other "
-                "by it; set XDG_CONFIG_HOME to a directory of this user, or use certificates (docs/certificates.md)"
-            ) from None
+            raise FailedPrecondition(_unusable(path, error)) from None
         return cls(str(path), kind, name)
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
@@ -79,6 +80,23 @@ class LocalKey(Struct, frozen=True, tag=True):
 
     def stamp(self) -> tuple[()]:
         return ()
+
+
+def _create(path: Path) -> None:
+    if not path.exists():
+        write_file(path, os.urandom(KEY_BYTES), replaces=False)
+    is_private = path.stat().st_uid == os.geteuid() and not path.stat().st_mode & 0o077
+    if not is_private or len(_key(str(path))) != KEY_BYTES:
+        raise FailedPrecondition(
+            f"{path}: is damaged, or not private; remove it, and restart all masters and executors"
+        )
+
+
+def _unusable(path: Path, error: OSError) -> str:
+    return (
+        f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other by it; use "
+        "certificates (docs/certificates.md), or run all as one user with the same XDG_CONFIG_HOME"
+    )
 
 
 @cache

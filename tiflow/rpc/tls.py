@@ -290,7 +290,7 @@ class Tls(Struct, tag=True, dict=True):
             old, new = self._owner(used)[1], self._check_process(files, *process)
             if new.kind != MASTER and (new.kind, new.name) != (old.kind, old.name):  # the leader knows it by name
                 raise InvalidArgument(
-                    f"cert-path = {self.cert_path}: is now for {new}, and was for {old}; restart this process to use it"
+                    f"cert-path = {self.cert_path}: is now for {new}, and was for {old}; restart to use it"
                 )
         except InvalidArgument as error:
             self._in_use.recheck_s = time.monotonic() + RECHECK_S

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from tiflow.rpc.certificates import Authority
 
 ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
-#: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer, because
-#: the master has the key of the CA
+#: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer,
+#: because the master has the key of the CA
 DAYS = 36_500
 
 
@@ -38,7 +38,7 @@ class Identity:
         self.authority: Authority | None = None  #: None: this master signs nothing
         self.tls = None if security.insecure else self._load_tls()
         self.credentials: Credentials = self.tls or (
-            None if security.insecure else LocalKey.load(MASTER, config.name)
+            None if security.insecure else LocalKey.load(MASTER, config.name, config.data_dir)
         )
         self._has_old_certificate = bool(self.tls and self.tls.check_process(MASTER, self._host).kind == UNVERIFIED)
         self.requires_auth = False
