@@ -139,9 +139,11 @@ def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
 
 
 def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Callers, tmp_path: Path):
-    script = f"cp $TIFLOW_TOKEN_FILE {tmp_path}/new; mv {tmp_path}/new {tmp_path}/token; sleep 600"
+    script = (
+        f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
+    )
     job, theirs = (
-        callers.admin.run_command(["sh", "-c", one], project=name)
+        callers.admin.run_command(["sh", "-c", one], project=name, grace_s=3_600)
         for one, name in ((script, "red"), ("sleep 600", "blue"))
     )
     token = eventually((tmp_path / "token").read_text, retry=(OSError,))
@@ -159,7 +161,12 @@ def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Ca
     for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
         assert is_refused(callers.client(forged))
     theirs.cancel()
+    child = task.run_command(["sleep", "600"])
     job.cancel()
+    with pytest.raises(tiflow.PermissionDenied, match="it was canceled"):
+        task.run_command(["true"])
+    child.cancel()
+    (tmp_path / "end").touch()
     eventually(partial(is_refused, task))
 
 

@@ -14,6 +14,7 @@ from tiflow.security.principal import (
     METRICS,
     OPERATOR,
     SUBMITTER,
+    TASK,
     UNVERIFIED,
     VIEWER,
     Principal,
@@ -24,7 +25,7 @@ class Right(Struct, frozen=True):
     """Who may call a method, besides masters. From `job` on, the attributes name fields of its request."""
 
     role: str = ""  #: the lowest role of users and tasks; "": none
-    also: tuple[str, ...] = ()  #: EXECUTOR, METRICS or JOIN
+    also: tuple[str, ...] = ()  #: EXECUTOR, METRICS, JOIN, or TASK: a canceled one, which is a viewer, cleans up
     is_open: bool = False  #: whether strangers may use this route
     shows_all: bool = False  #: whether it shows all projects, so that callers who are limited to some may not use it
     is_audited: bool = False  #: whether the audit log has it although it only reads
@@ -40,10 +41,13 @@ class Right(Struct, frozen=True):
 
 _MASTERS, _VIEW, _OPERATE, _ADMINISTER = Right(), Right(VIEWER), Right(OPERATOR), Right(ADMIN)
 _VIEW_JOB, _CHANGE_JOB = Right(VIEWER, job="id"), Right(SUBMITTER, job="id")
-_CHANGE_POOL, _CHANGE_SCHEDULE = Right(SUBMITTER, repeats=True, uid="uid"), Right(SUBMITTER, schedule="name")
+_CHANGE_POOL = Right(SUBMITTER, (TASK,), repeats=True, uid="uid")
+_CHANGE_SCHEDULE = Right(SUBMITTER, schedule="name")
 _READ_EXECUTOR, _CALL_MEMBER = Right(VIEWER, uid="job_uid"), Right(also=(EXECUTOR,), uid="job_uid")
 #: an executor may use these two, and FindMember, only for an attempt that is placed on it now
-_CHECKPOINTS = Right(SUBMITTER, (EXECUTOR,), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid")
+_CHECKPOINTS = Right(
+    SUBMITTER, (EXECUTOR, TASK), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid"
+)
 _WORKERS = Right(also=(EXECUTOR,), uid="uid")
 _OPEN, _ANY_CALLER, _SUBMIT = Right(is_open=True), Right(VIEWER, (EXECUTOR, METRICS, JOIN)), Right(SUBMITTER)
 _SCRAPE, _CHANGE_MEMBER = Right(VIEWER, (METRICS,), shows_all=True), Right(SUBMITTER, is_audited=True, job="id")
@@ -55,7 +59,7 @@ RIGHTS: Final = {
     "CloneJob": Right(SUBMITTER, submits=True, job="id"),
     "ContinueJob": Right(SUBMITTER, submits=True, job="from_id", spec="spec"),
     "UpdateJob": Right(SUBMITTER, adds=True, job="spec.id", spec="spec"),
-    "CancelJob": _CHANGE_JOB,
+    "CancelJob": Right(SUBMITTER, (TASK,), job="id"),
     "DeleteJob": _CHANGE_JOB,
     "PauseJob": _CHANGE_JOB,
     "ResumeJob": _CHANGE_JOB,
@@ -174,7 +178,7 @@ RIGHTS: Final = {
     "POST /api/v1/jobs/bulk": _SUBMIT,
     "GET /api/v1/jobs/{id}": _VIEW,
     "DELETE /api/v1/jobs/{id}": _SUBMIT,
-    "POST /api/v1/jobs/{id}/cancel": _SUBMIT,
+    "POST /api/v1/jobs/{id}/cancel": Right(SUBMITTER, (TASK,)),
     "POST /api/v1/jobs/{id}/pause": _SUBMIT,
     "POST /api/v1/jobs/{id}/resume": _SUBMIT,
     "POST /api/v1/jobs/{id}/retry": _SUBMIT,
@@ -245,6 +249,8 @@ def check(principal: Principal, method: str) -> Right:
     if principal.kind in right.also or principal.role in right.also:
         return right
     who = f"{principal} with the role {principal.role}" if principal.role else str(principal)
+    if principal.kind == TASK and right.role == SUBMITTER:
+        raise PermissionDenied(f"{method}: not allowed for {principal}, because it was canceled")
     if right.role:
         raise PermissionDenied(f"{method}: not allowed for {who}; use a token with the role {right.role}")
     raise PermissionDenied(f"{method}: not allowed for {who}; it is only for: {', '.join(right.also) or MASTER}")

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from tiflow.errors import FailedPrecondition, NotLeader, Throttled, Unauthenticated, Unavailable
 from tiflow.master.access.identity import Identity
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Access, AccessToken
+from tiflow.sched.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
-from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, Principal
+from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, VIEWER, Principal
 from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
@@ -153,14 +153,17 @@ class Authenticator:
             raise Unavailable("the executor of this task has no session with the leader yet; try again")
         if not hmac.compare_digest(text, signed.task_token(key, placement, start, stop)):
             raise wrong_token()
-        name, project = f"job/{row.job_id}"[:BY_CHARS_MAX], state.jobs[row.job_id].spec.project
-        return self.check(Principal(TASK, name, SUBMITTER, (project,), TASK, f"{placement}-{start}-{stop}"))
+        name, job = f"job/{row.job_id}"[:BY_CHARS_MAX], state.jobs[row.job_id]
+        # a canceled task can last for its grace period, and must not start a successor
+        is_canceled = job.closed or not _has_any(row, row.left & ~row.revoked, start, stop)
+        role, proof_id = VIEWER if is_canceled else SUBMITTER, f"{placement}-{start}-{stop}"
+        return self.check(Principal(TASK, name, role, (job.spec.project,), TASK, proof_id))
 
     def _task_runs(self, proof_id: str) -> bool:
         state, (placement, start, stop) = self._machine.state, map(int, proof_id.split("-"))
         if (row := state.placements.get(placement)) is None:
             return placement >= state.next_placement  # the leader has seen it, and this master not yet
-        return row.start <= start < stop <= row.stop and bool(row.left >> start - row.start & (1 << stop - start) - 1)
+        return _has_any(row, row.left, start, stop)
 
     def _refusal(self, principal: Principal) -> str:
         proof = principal.proof
@@ -191,6 +194,11 @@ class Authenticator:
             raise Unavailable(NO_LEADER_TO_ASK) from None
         finally:
             self._questions -= 1
+
+
+def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
+    """Whether a bit set of a placement contains one of the tasks [start, stop)."""
+    return row.start <= start < stop <= row.stop and bool(bits >> start - row.start & (1 << stop - start) - 1)
 
 
 def wrong_token() -> Unauthenticated:
