@@ -126,7 +126,22 @@ def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
     assert "was changed" in done.stdout
 
 
-def test_a_new_leader_gets_the_key_and_a_lost_key_is_reported(cluster: Cluster):
+def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
+    client = cluster.client()
+    client.secrets.put("default/late", "old")
+    client.drain("e1")
+    job = client.run_command(["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
+    client.secrets.delete("default/late")
+    client.undrain("e1")
+
+    assert client.run(abs, -1) == 1
+    assert "tiflow secret put default/late" in client.explain(job.id)[0].summary
+    client.secrets.put("default/late", "new")
+    assert job.wait().state == "Finished"
+    assert client.tasks(job.id)[0].attempt == 1
+
+
+def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluster):
     client, leader = cluster.client(), cluster.wait_leader()
     follower = next(name for name in cluster.masters if name != leader)
     saved = shutil.copytree(cluster.data_dir(leader) / "secret-keys", cluster.directory / "saved")
@@ -136,11 +151,14 @@ def test_a_new_leader_gets_the_key_and_a_lost_key_is_reported(cluster: Cluster):
     for name in cluster.masters:
         cluster.restart(name)
     cluster.wait_leader()
-    with pytest.raises(tiflow.TaskFailed, match="lost its key"):
-        client.run(os.getenv, "DB", **ONCE)
+    cluster.wait_executors(1)
+    job = client.run_command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
+    eventually(lambda: any("no running master has its key" in one.held for one in client.explain(job.id)))
+    assert client.run(abs, -1) == 1, "the job holds no slots"
 
     shutil.copytree(saved, cluster.data_dir(follower) / "secret-keys")
     eventually(lambda: all(any(cluster.data_dir(name).glob("secret-keys/[0-9a-f]*")) for name in cluster.masters))
+    assert job.wait().state == "Finished"
     cluster.kill(cluster.wait_leader())
     assert client.run(lambda: os.environ["DB"][::-1], **ONCE) == PASSWORD[::-1]
 

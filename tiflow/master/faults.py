@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import structlog
 
-from tiflow.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, TiflowError
+from tiflow.errors import Internal, PermissionDenied, TiflowError
 from tiflow.master.proposer import Proposer
 from tiflow.sched.commands import AnyCommand, CloseGroups, TaskEvent, TaskEvents
 from tiflow.sched.model import Placement
@@ -30,12 +30,19 @@ class Faults:
 
     async def fail_tasks(self, placement: Placement, error: Exception) -> None:
         """Report tasks as failed that cannot be sent to their executor."""
-        if isinstance(error, NotFound | PermissionDenied | FailedPrecondition):  # about a secret
+        if isinstance(error, PermissionDenied):  # about a secret
             text = str(error)[:ERROR_CHARS_MAX]
         else:
             log.error("task_assignment_failed", job=placement.job_id, group=placement.group, exc_info=error)
             text = _text(error)
         event = TaskEvent(placement.id, placement.start, placement.stop, "failed", error=text, final=True)
+        await self._report(placement, event)
+
+    async def release_tasks(self, placement: Placement) -> None:
+        """Let tasks wait again that cannot be sent to their executor yet."""
+        await self._report(placement, TaskEvent(placement.id, placement.start, placement.stop, "released"))
+
+    async def _report(self, placement: Placement, event: TaskEvent) -> None:
         with suppress(TiflowError):  # a later leader or session assigns them again
             await self._proposer.propose_internal(TaskEvents(placement.executor, placement.incarnation, (event,)))
 

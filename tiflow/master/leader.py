@@ -5,7 +5,7 @@ state, proposes the commands that are due, and dispatches what was committed. A 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
 from typing import Any
 
 import structlog
@@ -108,6 +108,7 @@ class Leader:
         is_auth_required: Callable[[], bool] = lambda: False,
         reveal: Reveal = lambda job, names, caller: {},
         project_share: float = 1.0,
+        secret_keys: Container[str] | None = None,
     ) -> None:
         self.term = term
         self.project_share = project_share  #: see `MasterSecurity`
@@ -137,7 +138,7 @@ class Leader:
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self.orders = Orders(
-            term, machine, self.sessions, self._faults, self._spawn, traces, is_auth_required, reveal
+            term, machine, self.sessions, self._faults, self._spawn, traces, is_auth_required, reveal, secret_keys
         )
         self.placing = Placing(
             machine, proposer, self.sessions, self.orders, self._faults, self._is_placement_paused, self._spawn

@@ -300,6 +300,7 @@ class _Master:
             is_auth_required=lambda: self.gate.authenticator.is_required,
             reveal=self.secrets.reveal,
             project_share=self.config.security.project_share,
+            secret_keys=self.secrets.key_ids,
             traces=self.export and Traces(self.config.traces.share, self.machine, self.proposer.wall_ms, self.export),
         )
         self.service.set_leader(leader, archive)

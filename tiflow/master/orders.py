@@ -1,7 +1,7 @@
 """Messages that tell executors which tasks to run, which to stop, and which hold no slot."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from typing import Any, TypeAlias
 
 import structlog
@@ -17,6 +17,7 @@ from tiflow.master.task_times import is_small
 from tiflow.master.traces import Traces
 from tiflow.parts import in_parts
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.access import missing_secret, secret_sources
 from tiflow.sched.duties import recalled
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Deleted, Job, Placement, group_spec
@@ -52,7 +53,9 @@ class Orders:
         traces: Traces | None = None,
         is_auth_required: Callable[[], bool] = lambda: False,
         reveal: Reveal = lambda job, names, caller: {},
+        keys: Container[str] | None = None,
     ) -> None:
+        self.keys = keys  #: see `missing_secret`
         self._is_auth_required = is_auth_required
         self._reveal = reveal
         self._sent_access = is_auth_required(), machine.state.access.revoked_revision
@@ -80,11 +83,15 @@ class Orders:
                 self.assign(session, placements)
 
     def assign(self, session: Session, placements: Iterable[Placement]) -> None:
-        assignments = []
+        assignments, state = [], self._machine.state
         for placement in placements:
             self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
             try:
-                message = assignment(self._machine.state, placement, self._reveal, session.caller)
+                job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
+                if missing_secret(state, job, group, self.keys):
+                    self._spawn(self._faults.release_tasks(placement))
+                    continue
+                message = assignment(state, placement, self._reveal, session.caller)
                 if self._traces:
                     message.traceparents.update(self._traces.assign(placement))
                 assignments.append(message)
@@ -233,8 +240,8 @@ def assignment(
 ) -> pb.Assignment:
     job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
     spec = group_spec(job, group)
-    if job.spec.framework:  # workers have the secrets of their job master
-        spec = replace(spec, secrets=job.spec.groups[0].secrets)
+    if job.spec.framework:
+        spec = replace(spec, secrets=secret_sources(job, group))
     full = (1 << (placement.stop - placement.start)) - 1
     message = pb.Assignment(
         placement=placement.id,

@@ -88,17 +88,21 @@ class Placing:
 
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
-        return explain(self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog)
+        return explain(
+            self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog, self._orders.keys
+        )
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
         tasks = tasks_for_sample(state) if self._is_large else 0
         if tasks and (sample := self._sampler.targets(state, tasks, now_ms)):
             share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
-            if places := plan(state, now_ms, sample, share, self._backlog):
+            if places := plan(state, now_ms, sample, share, self._backlog, keys=self._orders.keys):
                 return PlaceTasks(tuple(places))
         began_s = monotonic()
-        places = plan(state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks)
+        places = plan(
+            state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks, keys=self._orders.keys
+        )
         if self._is_large:
             self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
         return PlaceTasks(tuple(places))
@@ -193,7 +197,8 @@ class Placing:
             # the next plan fills the backlogs: a client that sees a result may want to cancel tasks that have not
             # started
             now_ms, targets, ending = self._proposer.now_ms(), self.targets(), {ended.executor: count}
-            return PlaceTasks(tuple(plan(state, now_ms, targets, count, lambda uid, group: 0, self._looks, ending)))
+            places = plan(state, now_ms, targets, count, lambda uid, group: 0, self._looks, ending, self._orders.keys)
+            return PlaceTasks(tuple(places))
 
         if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports
             self._place_with(following)

@@ -1,6 +1,6 @@
 """Handlers for tokens, revocations and secrets. Each replaces `State.access`, so that readers notice a change."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
@@ -15,7 +15,7 @@ from tiflow.sched.commands import (
     UseToken,
 )
 from tiflow.sched.draft import Draft
-from tiflow.sched.model import AccessToken, Secret
+from tiflow.sched.model import AccessToken, Group, Job, Secret, group_spec
 from tiflow.sched.state import State
 from tiflow.spec.model import SECRET_FILE
 
@@ -93,8 +93,32 @@ def secrets_of(state: State, project: str, sources: Iterable[str]) -> list[Secre
                 f'secret {name}: is only for jobs of the project {owner}, not of {project}; set project = "{owner}"'
             )
         if name not in state.access.secrets:
-            raise NotFound(f"secret {name} not found; an administrator stores it with `tiflow secret put {name}`")
+            raise NotFound(_not_found(name))
     return [state.access.secrets[name] for name in names]
+
+
+def secret_sources(job: Job, group: Group) -> dict[str, str]:
+    """Return the secrets of a group by variable. Workers have those of their job master."""
+    return (job.spec.groups[0] if job.spec.framework else group_spec(job, group)).secrets
+
+
+def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+    """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
+    keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
+    for name in secret_sources(job, group).values():
+        if name.startswith(f"{job.spec.project}/"):
+            if (secret := state.access.secrets.get(name)) is None:
+                return _not_found(name)
+            if keys is not None and secret.key_id not in keys:
+                return (
+                    f"secret {name}: no running master has its key; start the one that has, copy "
+                    f"secret-keys/{secret.key_id} into the data directory of one, or run `tiflow secret put {name}` again"
+                )
+    return ""
+
+
+def _not_found(name: str) -> str:
+    return f"secret {name} not found; an administrator stores it with `tiflow secret put {name}`"
 
 
 def _put(draft: Draft, token: AccessToken) -> AccessToken:

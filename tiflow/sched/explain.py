@@ -4,10 +4,11 @@ The filters match the conditions in `candidates`. So an executor that no filter 
 and the plan places something as long as there is one.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TypeAlias
 
+from tiflow.sched.access import missing_secret
 from tiflow.sched.candidates import Candidates, Demand, Depth, hold_slots, no_backlog_for_members, workers_by_kind
 from tiflow.sched.candidates import rooms as usable_rooms
 from tiflow.sched.commands import SubmitJob
@@ -30,6 +31,7 @@ def explain(
     now_ms: Millis,
     targets: Mapping[str, int],
     depth: Depth = lambda uid, group: UNLIMITED,
+    keys: Container[str] | None = None,
 ) -> Iterator[Explanation]:
     """Yield an explanation for each group of a job that has waiting tasks; none if the job is unknown. Each costs
     O(executors), the first one also O(placements), so the caller may do other work between two of them.
@@ -37,7 +39,7 @@ def explain(
     Args:
         state: Read-only.
         uid: Uid of the job.
-        now_ms, targets, depth: See `plan`.
+        now_ms, targets, depth, keys: See `plan`.
     """
     job = state.job_of(uid)
     groups = [group for group in state.groups_of(job) if group.waiting] if job else []
@@ -53,7 +55,8 @@ def explain(
         assert job is not None
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         filters = _filters(state, group, demand, now_ms, targets, rooms)
-        yield _explain(state, job, group, now_ms, alive, filters)
+        held = _hold_reason(state, job, group, now_ms) or missing_secret(state, job, group, keys)
+        yield _explain(group, held, alive, filters)
 
 
 def with_job(state: State, command: SubmitJob) -> State:
@@ -62,6 +65,7 @@ def with_job(state: State, command: SubmitJob) -> State:
     start_job(draft, command.spec, command.spec_bytes, command.token, command.token_at_ms)
     scratch.commit(draft)
     for table in (
+        "access",
         "executors",
         "names",
         "drains",
@@ -76,20 +80,12 @@ def with_job(state: State, command: SubmitJob) -> State:
     return scratch
 
 
-def _explain(
-    state: State,
-    job: Job,
-    group: Group,
-    now_ms: Millis,
-    alive: list[Executor],
-    conditions: "Iterable[_ExecutorFilter]",
-) -> Explanation:
+def _explain(group: Group, held: str, alive: list[Executor], conditions: "Iterable[_ExecutorFilter]") -> Explanation:
     filters, candidates = [], alive
     for name, wants, passes in conditions:
         removed = {executor.uid: None for executor in alive if not passes(executor)}
         candidates = [executor for executor in candidates if executor.uid not in removed] if removed else candidates
         filters.append(Filter(name, wants, len(removed), len(candidates)))
-    held = _hold_reason(state, job, group, now_ms)
     summary = f"{group.name}: {group.waiting} of {group.count} tasks wait: " + (
         held or _summary(filters, len(alive), len(candidates))
     )

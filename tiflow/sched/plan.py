@@ -16,7 +16,7 @@ lower priority; their slots become free after about 100 ms. No backlog is placed
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import accumulate, islice
 from typing import TypeAlias
@@ -24,6 +24,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.sched.access import missing_secret
 from tiflow.sched.candidates import (
     Candidates,
     Constraint,
@@ -59,6 +60,7 @@ def plan(
     depth: Depth = lambda uid, group: UNLIMITED,
     looks: Looks | None = None,
     ending: Mapping[str, int] = NOTHING_ENDS,
+    keys: Container[str] | None = None,
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
@@ -78,8 +80,9 @@ def plan(
         looks: Limits the cost of jobs for which nothing can be placed, so that the plan need not check all jobs. Pass
             the same object to each plan, and plan again while `looks.cut` is set. None: unlimited.
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
+        keys: See `missing_secret`.
     """
-    planner = _Planner(state, now_ms, targets, budget, no_backlog_for_members(state, depth), looks, ending)
+    planner = _Planner(state, now_ms, targets, budget, no_backlog_for_members(state, depth), looks, ending, keys)
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
@@ -121,7 +124,9 @@ class _Planner:
         depth: Callable[[int, str], int],
         looks: Looks | None,
         ending: Mapping[str, int],
+        keys: Container[str] | None,
     ) -> None:
+        self._keys = keys
         self._state = state
         self._now_ms = now_ms
         self._depth = depth
@@ -259,7 +264,7 @@ class _Planner:
             job = self._state.job_of(uid)
             assert job is not None, f"job {uid} is queued"
             job_tasks = self._by_job[uid] = _JobTasks(
-                self._state, job, self._now_ms, self._depth, self._lost, self._size
+                self._state, job, self._now_ms, self._depth, self._lost, self._size, self._keys
             )
         return job_tasks
 
@@ -351,13 +356,22 @@ class _JobTasks:
     """The waiting tasks of a job, in the order in which they are placed."""
 
     def __init__(
-        self, state: State, job: Job, now_ms: Millis, depth: Callable[[int, str], int], lost: LostTasks, size: _Size
+        self,
+        state: State,
+        job: Job,
+        now_ms: Millis,
+        depth: Callable[[int, str], int],
+        lost: LostTasks,
+        size: _Size,
+        keys: Container[str] | None,
     ) -> None:
         self.job = job
         self._state = state
         self._groups: list[_GroupTasks] = []
         workers = workers_by_kind(state, job)
         for group in sorted((state.groups[job.uid, name] for name in state.waiting[job.uid]), key=_position):
+            if missing_secret(state, job, group, keys):
+                continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
@@ -366,7 +380,7 @@ class _JobTasks:
                 _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size)
             )
         self._running = sum(group.running - group.blocked for group in state.groups_of(job))
-        self.depth = max(tasks.depth for tasks in self._groups)
+        self.depth = max((tasks.depth for tasks in self._groups), default=0)
 
     @property
     def running(self) -> int:

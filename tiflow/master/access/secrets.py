@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.errors import NotFound
 from tiflow.master.access.audit import Audit
 from tiflow.master.access.secret_keys import SecretKeys
 from tiflow.master.proposer import Proposer
@@ -28,6 +28,7 @@ class SecretService:
         self._proposer = proposer
         self._keys = keys
         self._audit = audit
+        self.key_ids = keys.known.keys()  #: of the keys that this master has, now and later
 
     async def put_secret(self, request: api.PutSecret, caller: Caller) -> SecretInfo:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -59,7 +60,7 @@ class SecretService:
         return self._keys.known.get(request.id)
 
     def reveal(self, job: Job, sources: dict[str, str], executor: Caller) -> dict[str, str]:
-        """Return the values of a job's stored secrets by variable. Raises Rejected."""
+        """Return the values of a job's stored secrets by variable, if none is `missing_secret`. Raises Rejected."""
         project = job.spec.project
         values = {one.name: self._open(one) for one in secrets_of(self._reader.state, project, sources.values())}
         for source in sources.values():
@@ -78,11 +79,7 @@ class SecretService:
     def _open(self, secret: Secret) -> str:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        if (key := self._keys.known.get(secret.key_id)) is None:
-            raise FailedPrecondition(
-                f"secret {secret.name}: the masters have lost its key; copy secret-keys/{secret.key_id} into the "
-                f"data directory of one of them, or run `tiflow secret put {secret.name}` again"
-            )
+        key = self._keys.known[secret.key_id]
         nonce, data = secret.sealed[:NONCE_BYTES], secret.sealed[NONCE_BYTES:]
         return AESGCM(key).decrypt(nonce, data, secret.name.encode()).decode()
 

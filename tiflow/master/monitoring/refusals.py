@@ -13,7 +13,7 @@ INTERVAL_S: Final = 10.0
 GROUPS_MAX: Final = 20  #: groups of a job that are examined
 FILTERS: Final = (
     *("connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
-    *("quota", "backoff", "none"),
+    *("quota", "secret", "backoff", "none"),
 )
 
 
@@ -31,6 +31,8 @@ async def sample_refusal(state: State, placing: Placing) -> str | None:
 
 
 def _filter_of(state: State, uid: int, explanation: Explanation) -> str:
+    if explanation.held.startswith("secret "):
+        return "secret"
     if explanation.held:
         project = state.project(state.jobs[state.job_ids[uid]].spec.project)
         return "quota" if 0 < project.slots_max <= state.usage_of(project.name).running else "backoff"
