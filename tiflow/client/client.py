@@ -455,7 +455,7 @@ def _is_replaced_by_token(paths: dict[str, str]) -> bool:
     if not (has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH")):
         return False
     with suppress(InvalidArgument):
-        return Tls(**paths).own()[1].kind != UNVERIFIED
+        return Tls(paths["ca_path"], paths["cert_path"], paths["key_path"]).own()[1].kind != UNVERIFIED
     return True
 
 

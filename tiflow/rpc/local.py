@@ -94,8 +94,8 @@ def _create(path: Path) -> None:
 
 def _unusable(path: Path, error: OSError) -> str:
     return (
-        f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other by it; use "
-        "certificates (docs/certificates.md), or run all as one user with the same XDG_CONFIG_HOME"
+        f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other by "
+        "it; use certificates (docs/certificates.md), or run all as one user with the same XDG_CONFIG_HOME"
     )
 
 

@@ -112,7 +112,8 @@ def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | 
             if keys is not None and secret.key_id not in keys:
                 return (
                     f"secret {name}: no running master has its key; start the one that has, copy "
-                    f"secret-keys/{secret.key_id} into the data directory of one, or run `tiflow secret put {name}` again"
+                    f"secret-keys/{secret.key_id} into the data directory of one, or run "
+                    f"`tiflow secret put {name}` again"
                 )
     return ""
 

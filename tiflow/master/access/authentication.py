@@ -26,8 +26,8 @@ NO_LEADER_TO_ASK = (
 )
 _TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
 _UNVERIFIED = {
-    "certificate": "your certificate has no role; set TIFLOW_TOKEN, or renew it with `tiflow cert issue` and --role or "
-    "--kind",
+    "certificate": "your certificate has no role; set TIFLOW_TOKEN, or renew it with `tiflow cert issue` and "
+    "--role or --kind",
     "local": "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
     "one user, or use certificates (docs/certificates.md)",
 }
