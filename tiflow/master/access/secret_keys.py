@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
+import structlog
 
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
@@ -16,6 +17,8 @@ from tiflow.security.files import write_file
 
 KEY_BYTES = 32
 PEER_S = 1.0
+
+log = structlog.get_logger()
 
 
 class SecretKeys:
@@ -39,12 +42,14 @@ class SecretKeys:
 
     async def store(self, key: bytes) -> None:
         """Raises Unavailable."""
+        self.known[_id(key)] = key  # also without a file, a leader needs it for tasks
         try:
-            if _id(key) not in self.known:
+            if _id(key) not in await asyncio.to_thread(self._load):
                 await asyncio.to_thread(write_file, self._directory / _id(key), key)
         except OSError as error:
-            raise Unavailable(f"{self._directory}: cannot be written ({error.strerror})") from None
-        self.known[_id(key)] = key
+            reason = f"{self._directory}: cannot be written ({error.strerror}); check its owner, and the free space"
+            log.error("secret_key_not_stored", throttle="secret_key", reason=reason)
+            raise Unavailable(reason) from None
 
     async def fetch(self, ids: Collection[str]) -> None:
         """Get missing keys from the other masters, or from files that were copied here."""
