@@ -1,5 +1,6 @@
 """Every wrong caller is refused on every gRPC method of the masters."""
 
+import json
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -114,15 +115,20 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
         "old certificate with the host of the masters": callers.certificate(Principal(UNVERIFIED, "old")),
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
+    ahead = callers.certificate(Principal("user", "hasty", "admin", issued_at_ms=2**46))
+    callers.admin.revoke_certificates("hasty")
+    eventually(partial(is_refused, callers.client(ahead)))  # although the clock of its issuer was ahead
     callers.admin.tokens.revoke(revoked)
-    callers.admin.revoke_certificates("fired")
+    number = callers.admin.revoke_certificates("fired")
     for name in ("expired", "revoked certificate"):
         eventually(partial(is_refused, callers.client(proofs[name])))
 
     for name, proof in proofs.items():
         for address in (callers.leader, callers.follower):
             assert callers.walk(proof, address) == dict.fromkeys(PATHS, "UNAUTHENTICATED"), name
-    assert callers.client(callers.certificate(named("fired"))).whoami().role == "admin", "a later one is valid"
+    later = ["fired", "--role=admin", f"--after-revocation={number}", "--json"]
+    paths = json.loads(callers.cluster.cli("cert", "issue", str(callers.cluster.certificates), *later).stdout)
+    assert callers.client(Tls(**paths)).whoami().role == "admin"
 
 
 @pytest.mark.parametrize("who", ALLOWED)

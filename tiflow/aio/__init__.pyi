@@ -192,8 +192,8 @@ class Client:
         """Return the checkpoints of a long-running job."""
     async def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""
-    async def revoke_certificates(self, name: str) -> None:
-        """Refuse all certificates that were issued until now to the user or the executor with this name."""
+    async def revoke_certificates(self, name: str) -> int:
+        """Refuse all certificates of the user or the executor with this name."""
     async def require_auth(self) -> None:
         """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then."""
     async def executors(self) -> tuple[ExecutorInfo, ...]:

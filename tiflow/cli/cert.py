@@ -59,6 +59,12 @@ def ca(directory: Path, days: int, *, as_json: bool) -> None:
 @click.option(
     "--days", default=365, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 365."
 )
+@click.option(
+    "--after-revocation",
+    type=click.IntRange(1, 2**47),
+    metavar="N",
+    help="For a name that was revoked: the number that `tiflow cert revoke` has printed.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def issue(
     directory: Path,
@@ -69,6 +75,7 @@ def issue(
     cluster: str,
     hosts: tuple[str, ...],
     days: int,
+    after_revocation: int | None,
     *,
     as_json: bool,
 ) -> None:
@@ -93,7 +100,10 @@ def issue(
         raise InvalidArgument(f"--kind = {kind}: needs --host, and has no --role and no --project")
     if role:
         check_role(role, projects, tuple(ROLE.choices))
-    paths = certificates.issue(directory, Principal(kind, name, role or "", projects), hosts, days, cluster)
+    principal = Principal(
+        kind, name, role or "", projects, issued_at_ms=after_revocation + 1 if after_revocation else 0
+    )
+    paths = certificates.issue(directory, principal, hosts, days, cluster)
     _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path}, as_json)
 
 
@@ -103,8 +113,8 @@ def issue(
 def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
     """Revoke the certificates of a user or an executor.
 
-    Its open streams end, and the tasks of an executor run elsewhere. Certificates that are issued later are valid.
-    Those of masters cannot be revoked.
+    Its open streams end, and the tasks of an executor run elsewhere. A new certificate for the name needs the number
+    that this prints. Those of masters cannot be revoked.
 
     \b
     Example: tiflow cert revoke e7
@@ -114,15 +124,17 @@ def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
             one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
         ]
         is_executor = name in {one.name for one in client.executors()}
-        client.revoke_certificates(name)
+        number = client.revoke_certificates(name)
     for id in tokens:
         echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
     if not (is_executor or tokens):
         echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
     if as_json:
-        print_json({"name": name})
+        print_json({"name": name, "revocation": number})
     else:
-        echo(f"all certificates that were issued to {name} until now are revoked")
+        echo(
+            f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`"
+        )
 
 
 def _show(paths: dict[str, str], as_json: bool) -> None:

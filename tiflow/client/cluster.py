@@ -23,9 +23,13 @@ class ClusterMethods:
         """Return the name, the role and the projects of this client."""
         return self._masters.call(api.GetCaller())
 
-    def revoke_certificates(self, name: str) -> None:
-        """Refuse all certificates that were issued until now to the user or the executor with this name."""
-        self._masters.call(api.RevokeCertificates(name))
+    def revoke_certificates(self, name: str) -> int:
+        """Refuse all certificates of the user or the executor with this name.
+
+        Returns:
+            The number with which `tiflow cert issue --after-revocation` creates a valid one again.
+        """
+        return self._masters.call(api.RevokeCertificates(name))
 
     def require_auth(self) -> None:
         """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then.

@@ -549,7 +549,9 @@ class RevokeToken(Request[TokenInfo], frozen=True):
     id: TokenId
 
 
-class RevokeCertificates(Request[None], frozen=True):
+class RevokeCertificates(Request[int], frozen=True):
+    """Return the number of the revocation, which later certificates of the name must have."""
+
     name: Text
 
 

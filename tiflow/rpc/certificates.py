@@ -35,8 +35,8 @@ HOSTS_MAX: Final = 64
 #: start of the validity of each certificate. The time of issue would make it useless if the signer's clock is ahead
 VALID_FROM: Final = datetime(1970, 1, 1, tzinfo=UTC)
 CHAIN_MAX: Final = 8
-#: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. A revocation
-#: applies to older certificates, and their validity does not show the exact time.
+#: A serial number is this mark, the time of issue in milliseconds (48 bits), and 80 random bits. See
+#: `is_revoked`.
 _SERIAL_MARK: Final = 0x7469_666C
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
@@ -188,6 +188,15 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
         issued_at_ms=issued_at_ms,
         expires_at_ms=int(certificate.not_valid_after_utc.timestamp()) * 1_000,
     )
+
+
+def is_revoked(principal: Principal, revoked_at_ms: int) -> bool:
+    """Whether the last revocation of its name applies to a certificate.
+
+    The clock of an issuer may be ahead, so a certificate of tiflow is newer only if its issuer knew the revocation."""
+    if principal.proof_id.startswith(f"{_SERIAL_MARK:x}"):
+        return principal.issued_at_ms != revoked_at_ms + 1
+    return principal.issued_at_ms <= revoked_at_ms
 
 
 def common_name(certificate: x509.Certificate) -> str:

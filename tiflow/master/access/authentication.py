@@ -175,12 +175,14 @@ class Authenticator:
             return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
         if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
             return _has_ended(principal, "has expired")
-        if proof == "token":
-            is_revoked = (token := self.tokens.get(principal.proof_id)) is not None and token.revoked_at_ms > 0
-        else:
-            names = self._machine.state.access.revoked_names
-            is_revoked = proof == "certificate" and principal.issued_at_ms <= names.get(principal.name, float("-inf"))
-        return _has_ended(principal, "was revoked") if is_revoked else ""
+        if proof == "token" and (token := self.tokens.get(principal.proof_id)) and token.revoked_at_ms:
+            return _has_ended(principal, "was revoked")
+        if proof == "certificate" and (at_ms := self._machine.state.access.revoked_names.get(principal.name)):
+            from tiflow.rpc.certificates import is_revoked
+
+            if is_revoked(principal, at_ms):
+                return f"{_has_ended(principal, 'was revoked')}; `tiflow cert issue` needs --after-revocation {at_ms}"
+        return ""
 
     async def _ask(self, token: str) -> Principal:
         if self._questions >= QUESTIONS_MAX:

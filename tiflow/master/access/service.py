@@ -82,7 +82,7 @@ class AccessService:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
         return self._info(await self._revoke(RevokeToken(token)))
 
-    async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> None:
+    async def revoke_certificates(self, request: api.RevokeCertificates, caller: Caller) -> int:
         check_id("name", request.name)
         if self._identity.tls is None:
             raise FailedPrecondition("this cluster uses no certificates; `tiflow token revoke` revokes a token")
@@ -94,6 +94,7 @@ class AccessService:
                 f"name = {request.name}: is a master, whose certificate cannot be revoked; replace the CA "
                 "(docs/certificates.md). Those of users and executors with this name are revoked"
             )
+        return self._reader.state.access.revoked_names[request.name]
 
     async def require_auth(self, request: api.RequireAuth, caller: Caller) -> None:
         masters = [one for one in await self._ask_masters() if one.auth not in ("required", "optional")]
