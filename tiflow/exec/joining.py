@@ -51,6 +51,13 @@ class Enrollment:
             except (Unavailable, OutcomeUnknown) as error:
                 log.warning("join_waits", throttle="join", reason=str(error))
                 time.sleep(CHECK_S / 4)
+            except (Unauthenticated, InvalidArgument) as error:
+                if not self._has_expired():
+                    raise
+                # the clock may be corrected soon, and a supervisor does not restart a process that was refused
+                reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
+                log.warning("join_waits", throttle="join", reason=reason)
+                time.sleep(CHECK_S)
         return self._tls
 
     async def renew(self, masters: Callable[[], list[str]], is_connected: Callable[[], bool]) -> None:
@@ -70,6 +77,11 @@ class Enrollment:
     def _fits(self) -> bool:
         with suppress(InvalidArgument):
             return self._config.name in ("", self._tls.check_process(EXECUTOR, self._host).name)
+        return False
+
+    def _has_expired(self) -> bool:
+        with suppress(InvalidArgument):
+            return self._tls.own()[1].expires_at_ms <= time.time() * 1_000
         return False
 
     def _is_due(self) -> bool:
