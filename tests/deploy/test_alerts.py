@@ -71,6 +71,7 @@ CASES: list[tuple[str, Series, Series]] = [
     ("ScheduleLate page", {"schedule_late_seconds": 121}, {"schedule_late_seconds": 119}),
     ("MetadataBehind ticket", {"metadata_available": 0}, {"metadata_available": "1x6 0x10"}),
     ("MetadataBehind ticket", {"metadata_lag_revisions": 10_001}, {"metadata_lag_revisions": 9_999}),
+    ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),
 ]
 
 

@@ -198,6 +198,7 @@ async def _serve(
     from tiflow.exec.session import Identity, Session
     from tiflow.exec.task_tokens import TaskTokens
     from tiflow.framework import types
+    from tiflow.rpc import expiry
     from tiflow.rpc.callers import Connections
     from tiflow.rpc.channels import Channels
     from tiflow.rpc.local import LocalKey
@@ -274,6 +275,7 @@ async def _serve(
                 Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
             )
         background = [asyncio.create_task(monitor.run()), asyncio.create_task(bounds.run())]
+        background.append(asyncio.create_task(expiry.warn(tls)))
         if enrollment is not None:
             renewing = enrollment.renew(lambda: members.masters.addresses, lambda: session.is_open)
             background.append(asyncio.create_task(renewing))

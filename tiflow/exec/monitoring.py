@@ -14,6 +14,7 @@ from tiflow.exec.runner import Runner, now
 from tiflow.exec.session import Session
 from tiflow.log import dropped_lines
 from tiflow.metrics import Page, ProcessMetrics
+from tiflow.rpc import expiry
 from tiflow.rpc.tls import Tls
 from tiflow.web.monitoring import health_routes, metrics_route
 from tiflow.web.server import WebServer, listen
@@ -33,7 +34,9 @@ class Monitoring:
     @asynccontextmanager
     async def served(self, address: str, tls: Tls | None) -> AsyncIterator[None]:
         """Serve HTTP at `address`. Raises FailedPrecondition if it cannot be bound."""
-        app = Starlette(routes=[*health_routes(self._readiness), metrics_route("/metrics", self._scrape)])
+        app = Starlette(
+            routes=[*health_routes(self._readiness), metrics_route("/metrics", lambda: self._scrape(tls))]
+        )
         server = WebServer(app, tls, CONNECTIONS_MAX)
         with listen(address, "--http-addr") as listener:
             serving = asyncio.create_task(server.serve(sockets=[listener]))
@@ -55,7 +58,7 @@ class Monitoring:
             problem = "no session with a leader"
         return {"ready": not problem, "reason": problem or "connected to the leader"}
 
-    async def _scrape(self) -> str:
+    async def _scrape(self, tls: Tls | None) -> str:
         page, agent, outbox = Page(), self._agent, self._agent.outbox
         used = min(agent.busy_slots, agent.slots)
         page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
@@ -71,4 +74,5 @@ class Monitoring:
             page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._disk.logs_bytes)
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         self._process.write(page)
+        expiry.write_metrics(page, tls)
         return str(page)

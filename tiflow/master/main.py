@@ -153,6 +153,7 @@ class _Master:
             differs=lambda: self.comparison.difference is not None,
             clocks=self.clock,
             executor_groups=parse_executor_groups(config.executor_groups),
+            tls=self.tls,
         )
         names = tuple(member.name for member in self.members)
         self.storage = StorageService(

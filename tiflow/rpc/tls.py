@@ -78,6 +78,13 @@ class Tls(Struct, tag=True, dict=True):
         """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
         return self._owner(self._files())
 
+    def valid_until_s(self) -> float:
+        """Return when its certificate, an intermediate one, or the last of the CAs expires, as a Unix time."""
+        files = self._files()
+        authorities = (one.not_valid_after_utc for one in _certificates("ca-path", self.ca_path, files.ca))
+        chain = (one.not_valid_after_utc for one in _certificates("cert-path", self.cert_path, files.chain))
+        return min(max(authorities), *chain).timestamp()
+
     def check_process(self, kind: str, host: str) -> Principal:
         """Return the principal of a master or an executor. Raises InvalidArgument for a wrong certificate."""
         files = self._read()

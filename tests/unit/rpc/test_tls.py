@@ -1,5 +1,6 @@
 """Certificates: errors contain the file and the problem."""
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from tests.principals import named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.master.access.identity import DAYS
-from tiflow.rpc import certificates, guest
+from tiflow.rpc import certificates, expiry, guest
 from tiflow.rpc.channel import TIMEOUT_S
 from tiflow.rpc.tls import Tls, covers, open_channel
 from tiflow.security.principal import from_uri
@@ -185,6 +186,18 @@ def test_all_connections_use_the_last_valid_files(tls: Tls, tmp_path: Path, serv
     certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1)
     assert ours.stamp() != stamp
     assert ours.own()[1].proof_id != first.proof_id
+
+
+@pytest.mark.parametrize(
+    ("ca_days", "days", "age_days", "is_soon"),
+    [(99, 15, 350, False), (99, 13, 352, True), (13, 99, 352, True), (99, 1, 0, False), (99, 1, 4, True)],
+)
+def test_an_overdue_renewal_is_noticed(tmp_path: Path, ca_days: int, days: int, age_days: int, is_soon: bool):
+    certificates.create_authority(tmp_path, ca_days)
+    tls = Tls(*certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days))
+    os.utime(tls.cert_path, (0, time.time() - age_days * 86_400))
+
+    assert expiry.expires_soon(tls) == is_soon
 
 
 def test_an_empty_key_never_reaches_grpc(tls: Tls):

@@ -25,7 +25,9 @@ from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
 from tiflow.metrics import Page, ProcessMetrics, header, label_pair
 from tiflow.raft.node import RaftNode
+from tiflow.rpc import expiry
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.tls import Tls
 from tiflow.sched.commands import FORMAT
 from tiflow.sched.machine import Machine
 from tiflow.spec.model import ExecutorGroup
@@ -50,7 +52,9 @@ class Monitoring:
         differs: Callable[[], bool],
         clocks: Clocks,
         executor_groups: Sequence[ExecutorGroup],
+        tls: Tls | None = None,
     ) -> None:
+        self._tls = tls
         self._raft = raft
         self._machine = machine
         self._service = service
@@ -81,7 +85,7 @@ class Monitoring:
 
     async def run(self) -> None:
         """Take samples until canceled."""
-        await asyncio.gather(self._process.measure_lag(), self._sample_refusals())
+        await asyncio.gather(self._process.measure_lag(), self._sample_refusals(), expiry.warn(self._tls))
 
     async def _sample_refusals(self) -> None:
         while True:
@@ -136,6 +140,7 @@ class Monitoring:
         page.counter("tiflow_rpc_requests_total", "gRPC requests", self.grpc.requests, "method", "code")
         self.http.write(page)
         self._process.write(page)
+        expiry.write_metrics(page, self._tls)
         # Followers, too, so that an autoscaler can ask any master. An old state would make it stop busy executors.
         if self._executor_groups and gauges.has_leader(self._raft) and self.readiness()["ready"]:
             sessions = leader.sessions if leader is not None else {}

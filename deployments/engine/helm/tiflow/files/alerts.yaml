@@ -119,3 +119,11 @@ groups:
         annotations:
           summary: "The metadata database is down or far behind."
           runbook_url: docs/runbooks.md#tiflowmetadatabehind
+      - alert: TiflowCertificateExpires
+        expr: |
+          tiflow_certificate_expires_soon{job="tiflow"} == 1
+        for: 10m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }}, or its CA, expires soon."
+          runbook_url: docs/runbooks.md#tiflowcertificateexpires
