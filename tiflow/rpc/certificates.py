@@ -193,7 +193,7 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
 def is_revoked(principal: Principal, revoked_at_ms: int) -> bool:
     """Whether the last revocation of its name applies to a certificate.
 
-    The clock of an issuer may be ahead, so a certificate of tiflow is newer only if its issuer knew the revocation."""
+    An issuer's clock may be ahead, so a certificate of tiflow is newer only if its issuer knew the revocation."""
     if principal.proof_id.startswith(f"{_SERIAL_MARK:x}"):
         return principal.issued_at_ms != revoked_at_ms + 1
     return principal.issued_at_ms <= revoked_at_ms
