@@ -13,8 +13,8 @@ from tests.cluster.test_rest import Http
 from tiflow import RetryPolicy
 
 JOB = r"""
-argv = ["sh", "-c", '''printf 'reading\ncannot open file /data/{item}\n\n' >&2; echo out
-case {item}$TIFLOW_ATTEMPT in flaky2) exit 0;; killed?) kill -9 $$;; esac; exit 3''']
+argv = ["sh", "-c", '''printf 'reading\ncannot open file /data/%s\n\n' "$1" >&2; echo out
+case $1$TIFLOW_ATTEMPT in flaky2) exit 0;; killed?) kill -9 $$;; esac; exit 3''', "sh", "{item}"]
 items = ["flaky", "a", "b", "c", "killed"]
 attempts = 2
 backoff = "1ms"

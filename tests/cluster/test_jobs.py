@@ -105,7 +105,7 @@ def test_the_stdout_of_a_command_can_be_its_result_and_its_output_files_can_be_f
     (tmp_path / "report.toml").write_text(
         """
         id = "report"
-        argv = ["sh", "-c", "echo {item}; mkdir a; echo {item} > a/{index}.csv; echo draft > b"]
+        argv = ["sh", "-c", "echo $1; mkdir a; echo $1 > a/{index}.csv; echo draft > b", "sh", "{item}"]
         items = ["x", "y"]
         result = "stdout"
         outputs = ["**/*.csv"]

@@ -1,5 +1,6 @@
 """Converts the arguments of the client's methods into the work and the items of a job."""
 
+import logging
 import multiprocessing.process
 import os
 import site
@@ -17,8 +18,9 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.framework.types import check_config
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.channel import MasterChannel
+from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
-from tiflow.spec.model import ITEMS_PER_BLOCK, Framework, JobSpec, Python, Selector
+from tiflow.spec.model import ITEMS_PER_BLOCK, Command, Framework, JobSpec, Python, Selector
 from tiflow.spec.python import calls, pickler, running, versions
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.selectors import matches
@@ -33,6 +35,18 @@ def check(spec: JobSpec) -> None:
     for group in spec.groups:
         if isinstance(group.work, Framework):
             check_config(group.work)
+        elif isinstance(group.work, Command) and (group.items or group.items_from):
+            _warn_about_script(group.name, group.work)
+
+
+def _warn_about_script(group: str, command: Command) -> None:
+    if placeholders.has_item_in_script(command.argv):
+        logging.getLogger(__name__).warning(
+            "group %s: {item} is part of a script in argv, so tasks fail if their item has spaces or special "
+            "characters; %s",
+            group,
+            placeholders.REMEDY,
+        )
 
 
 def current_directory() -> str:

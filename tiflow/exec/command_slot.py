@@ -19,6 +19,7 @@ from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.task_tokens import TokenFile
 from tiflow.exec.trees import make_work_dir
 from tiflow.exec.worker_resources import remove
+from tiflow.spec import placeholders
 from tiflow.spec.items import item_text
 from tiflow.spec.model import Command, Result
 
@@ -205,12 +206,17 @@ def expand_command(run: Run) -> tuple[list[str], dict[str, str], str]:
     except ValueError as error:
         raise CannotStart(f"its item {error}") from None
 
-    chars = len(text) * sum(part.count("{item}") for part in (*work.argv, *work.env.values(), work.cwd))
+    chars = len(text) * sum(placeholders.count_items(part) for part in (*work.argv, *work.env.values(), work.cwd))
     if chars > COMMAND_CHARS_MAX:
         raise CannotStart(f"the command must have at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
 
+    if not placeholders.is_safe(work.argv, text):
+        raise CannotStart(
+            f"its item {text!r:.80} would be split or run as code, because {{item}} is part of a script in argv; "
+            f"{placeholders.REMEDY}"
+        )
+
     def fill(template: str) -> str:
-        # in a single pass, so that "{index}" in an item is not replaced
-        return text.join(part.replace("{index}", str(run.start)) for part in template.split("{item}"))
+        return placeholders.fill(template, text, run.start)
 
     return [fill(arg) for arg in work.argv], {k: fill(v) for k, v in work.env.items()}, fill(work.cwd)

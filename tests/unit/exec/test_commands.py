@@ -41,6 +41,21 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
     assert (executor.data_dir / "logs/1/g/1.1.err").read_text() == "oops\n"
 
 
+async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path):
+    executor = await start(leader)
+    items = ["/a/ü-1.txt", f"$(touch {tmp_path}/ran)", "a b", ""]
+
+    script = "item=5; index=7; echo {item} ${item} ${index}"
+    leader.assign(command(1, "sh", "-c", script, stop=4, items=msgpack.encode(items)))
+    await leader.until(lambda: len(leader.ends()) == 4)
+
+    assert not (tmp_path / "ran").exists()
+    assert (executor.data_dir / "logs/1/g/0.1.out").read_text() == "/a/ü-1.txt 5 7\n"
+    for index in (1, 2, 3):
+        assert leader.ends()[1, index].final
+        assert "would be split or run as code" in leader.ends()[1, index].error
+
+
 async def test_commands_in_processes_that_were_forked_in_advance_are_like_others(start, leader):
     executor = await start(leader)
     script = "ls /proc/self/fd; grep -E '^Sig(Blk|Ign)' /proc/self/status; ulimit -n; echo $MINE $PPID; exit 3"

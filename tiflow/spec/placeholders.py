@@ -1,0 +1,55 @@
+"""The placeholders `{item}` and `{index}` of commands.
+
+An item is data. In the script of `sh -c` or `python -c`, most punctuation would make it code, and a space would split
+it. Quoting cannot prevent that, because the right quotes depend on the context. So such items are refused.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{item}"]"""
+
+_PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
+_is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
+_takes_value = re.compile(r"[-+][a-z]*[oO]|-[WX]").fullmatch  #: as in `bash -o pipefail` and `python -W error`
+#: (name of an interpreter, its option that takes a script)
+_INTERPRETERS = (
+    (re.compile(r"(a|ba|da|k|mk|z|c|tc|fi)?sh"), re.compile(r"-[a-zA-Z]*c[a-zA-Z]*|--command")),
+    (re.compile(r"python[\d.]*"), re.compile(r"-[a-zA-Z]*c")),
+    (re.compile(r"perl|ruby|node|Rscript"), re.compile(r"-[a-zA-Z]*[eE]|--eval")),
+)
+
+
+def fill(template: str, item: str, index: int) -> str:
+    """Replace the placeholders in a single pass, so that "{index}" in an item stays as it is."""
+    return _PLACEHOLDER.sub(lambda match: item if match[1] == "item" else str(index), template)
+
+
+def count_items(template: str) -> int:
+    """Return how often `fill` inserts the item."""
+    return _PLACEHOLDER.findall(template).count("item")
+
+
+def has_item_in_script(argv: Sequence[str]) -> bool:
+    """Whether the item becomes a part of a script. If it is the whole script, it is meant to be code."""
+    return any(script != "{item}" and count_items(script) for script in _scripts(argv))
+
+
+def is_safe(argv: Sequence[str], item: str) -> bool:
+    """Whether a command treats this item as one piece of data."""
+    return bool(_is_word(item)) or not has_item_in_script(argv)
+
+
+def _scripts(argv: Sequence[str]) -> Iterator[str]:
+    """Yield the arguments that are scripts. An interpreter may follow another program, such as `env` or `sudo`."""
+    option, is_next = None, False  # the option that takes a script, while the options of an interpreter are read
+    for previous, argument in pairwise(("", *argv)):
+        if option is not None and (argument.startswith(("-", "+")) or _takes_value(previous)):
+            is_next = is_next or bool(option.fullmatch(argument))
+        elif is_next:
+            yield argument
+            option, is_next = None, False
+        else:
+            name = argument.rpartition("/")[2]
+            option = next((its for program, its in _INTERPRETERS if program.fullmatch(name)), None)
