@@ -265,7 +265,7 @@ class JobMethods(ClusterMethods):
             ordered: Yield the results in the order of the tasks. With False, in the order in which the tasks end.
             outcomes: For a task without a result, yield a `Result` with its error instead of raising TaskFailed.
             pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
-                values are then replaced by a representation in JSON types.
+                values are then replaced by their JSON copy. A task whose value has no copy counts as failed.
 
         Raises:
             NotFound: The job does not exist.

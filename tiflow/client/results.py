@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
 from tiflow.spec.failures import describe
 from tiflow.spec.model import MASTER_GROUP, decode_results
+from tiflow.spec.python.encoding import NoJson
 from tiflow.spec.views import Ended, JobUpdate
 
 FETCH_THREADS = 8
@@ -223,6 +224,9 @@ class Collector:
         data, attempt = result
         try:
             return Result(*key, self._decode(data) if data else None, "", attempt, "succeeded")
+        except NoJson as error:
+            reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
+            return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
             return Result(*key, None, f"its result cannot be loaded here: {describe(error)}", attempt, "failed")
 

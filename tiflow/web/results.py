@@ -1,6 +1,7 @@
 """The results of a job as JSON lines. Pickles are never loaded, and lost results do not make tasks run again."""
 
 import hashlib
+import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
@@ -15,6 +16,7 @@ from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
 from tiflow.spec.counting import has_more_values
 from tiflow.spec.model import KeptResult, decode_results
 from tiflow.spec.python.encoding import Pickled
+from tiflow.spec.python.json_copy import with_named_floats
 from tiflow.spec.views import Ended, JobUpdate
 from tiflow.web.downloads import read_executor
 from tiflow.web.route import Call, Parameters, Stream
@@ -23,6 +25,7 @@ LINES = "application/jsonl"
 VALUE_BYTES_MAX = 1 << 20  #: converting a value holds the GIL
 PART_BYTES = 16 << 10
 _NULL = Raw(b"null")
+_may_have_nan = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]").search  #: how NaN and infinities begin in msgpack
 
 
 class ResultQuery(Parameters, frozen=True):
@@ -89,8 +92,11 @@ def as_json(data: bytes) -> tuple[str, Raw]:
     with suppress(ValueError, TypeError, OverflowError, RecursionError):
         value = msgpack.decode(data) if data else None
         if isinstance(value, msgpack.Ext):
-            return "pickle", Raw(json.format(Pickled.of(value).json.decode(), indent=-1))
-        return ("bytes", _NULL) if isinstance(value, bytes) else ("json", Raw(json.encode(value)))
+            copy = Pickled.of(value).json
+            return ("pickle", Raw(json.format(copy.decode(), indent=-1))) if copy else ("pickle-only", _NULL)
+        if isinstance(value, bytes):
+            return "bytes", _NULL
+        return "json", Raw(json.encode(with_named_floats(value) if _may_have_nan(data) else value))
     return "invalid", _NULL
 
 

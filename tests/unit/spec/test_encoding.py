@@ -3,6 +3,7 @@
 import datetime
 import decimal
 import enum
+import io
 import math
 import pickle
 from collections import Counter, OrderedDict, namedtuple
@@ -13,8 +14,11 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
+from tiflow.cli.job.output import write_results
+from tiflow.client.results import Result
 from tiflow.spec.python import calls
-from tiflow.spec.python.encoding import decode_plain, encode_plain
+from tiflow.spec.python.encoding import NoJson, decode_plain, encode_plain
+from tiflow.web.results import as_json
 
 
 class Level(enum.IntEnum):
@@ -111,9 +115,6 @@ class Bomb:
     def __reduce__(self) -> Any:
         return pytest.fail, ("the pickle was loaded",)
 
-    def __repr__(self) -> str:
-        return "Bomb()" * 100
-
 
 @pytest.mark.parametrize(
     ("value", "json"),
@@ -123,20 +124,54 @@ class Bomb:
         (Counter("aab"), {"a": 2, "b": 1}),
         (datetime.date(2026, 1, 2), "2026-01-02"),
         ({(1, 2): 3}, {"(1, 2)": 3}),
-        ((1j,), ["1j"]),
+        ((math.nan, -math.inf, None), ["NaN", "-Infinity", None]),
+        ([Point(1), Pair(Level.LOW, Name("a")), PurePosixPath("/x"), b"a"], [{"x": 1}, [1, "a"], "/x", "YQ=="]),
+        ({1: decimal.Decimal("0.10"), None: 2**70}, {"1": "0.10", "null": 2**70}),
     ],
 )
 def test_readers_without_pickles_get_a_json_representation(value: object, json: object):
     assert decode_plain(calls.encode(value)) == json
 
 
-def test_values_that_json_cannot_represent_are_replaced_by_a_short_repr():
-    shown = decode_plain(calls.encode(Bomb()))
+def doubled(pair: Any) -> Any:
+    """Return a small value that has 2 ** 22 parts if shared parts are repeated."""
+    value = None
+    for _ in range(22):
+        value = pair(value, value)
+    return value
 
-    assert isinstance(shown, str)
-    assert shown.startswith("Bomb()Bomb()")
-    assert len(shown) <= 100
-    assert str(decode_plain(calls.encode((bytes(2 << 20),)))).startswith("<tuple: 2097")
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        ([{"a": Bomb()}], "no equivalent of the type Bomb"),
+        ((bytes(2 << 20),), "its pickle has 2097"),
+        ({1: 2, "1": 3}, "two keys"),
+        (("\ud800",), "UnicodeEncodeError"),
+        (doubled(Pair), "would have more than"),
+        (doubled(lambda a, b: Point([a, b])), "would have more than"),
+        (("x" * 10_000,) * 1_000, "would have more than"),
+    ],
+    ids=range(7),
+)
+def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reason: str):
+    data = calls.encode(value)
+
+    assert len(data) < len(calls.dumps(value)) + 200
+    with pytest.raises(NoJson, match=reason):
+        decode_plain(data)
+    assert as_json(data)[0] == "pickle-only"
+
+
+def test_json_lines_do_not_hide_a_missing_value_or_nan(capsys: pytest.CaptureFixture[str]):
+    file = io.BytesIO()
+    results = [Result("g", 0, [math.inf, None], "", 1, "succeeded"), Result("g", 1, None, "no copy", 1, "failed")]
+
+    assert write_results(file, results) == {"succeeded", "failed"}
+
+    assert b'"value":["Infinity",null]' in file.getvalue()
+    assert "g/1: no copy" in capsys.readouterr().err
+    assert bytes(as_json(calls.encode({"a": math.nan}))[1]) == b'{"a":"NaN"}'
 
 
 def test_a_value_that_cannot_be_pickled_raises_an_error():

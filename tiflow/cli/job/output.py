@@ -36,8 +36,11 @@ def results(job_id: str, output: str, unordered: bool, master_addrs: str | None,
     """Print the results of a job.
 
     Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
-    tasks succeeded, otherwise 1. Python values without a JSON equivalent are converted: tuples to arrays, dataclasses
-    to objects, dates to strings, and others to their repr.
+    tasks succeeded and their results could be printed, otherwise 1.
+
+    Python values are converted: tuples and sets to arrays, dataclasses to objects, and dates, NaN and infinities to
+    strings. Other objects, and values that need a pickle of more than 1 MiB, can only be read in Python: their lines
+    have an error and no value.
 
     \b
     Examples:
@@ -48,8 +51,8 @@ def results(job_id: str, output: str, unordered: bool, master_addrs: str | None,
     with connect(master_addrs) as client, open_results(output) as file:
         assert file is not None, "output has a default"
         found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False)
-        ok = write_results(file, found)
-    return 0 if ok else 1
+        states = write_results(file, found)
+    return 0 if states <= {"succeeded"} else 1
 
 
 @click.command()
@@ -186,15 +189,22 @@ def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
             yield file
 
 
-def write_results(file: IO[bytes], results: "Iterable[Result]") -> bool:
-    """Write results as JSON lines. Return whether all tasks succeeded."""
-    ok = True
+def write_results(file: IO[bytes], results: "Iterable[Result]") -> set[str]:
+    """Write results as JSON lines, with a warning about the first one that is missing. Return their states."""
+    from tiflow.spec.python.json_copy import with_named_floats
+
+    states: set[str] = set()
     for result in results:
-        file.write(json_line(result))
+        line = json_line(result)
+        if b"null" in line and result.value is not None:
+            line = json_line({**vars(result), "value": with_named_floats(result.value)})
+        file.write(line)
         if file is sys.stdout.buffer:
             file.flush()  # a program that reads from a pipe gets each result immediately
-        ok = ok and result.ok
-    return ok
+        if result.state == "failed" and "failed" not in states:
+            echo(f"warning: results are missing; first: {result.group}/{result.index}: {result.error}", err=True)
+        states.add(result.state)
+    return states
 
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:

@@ -39,7 +39,8 @@ project_option = click.option(
 def run(file: str, job_id: str, project: str, output: str | None, master_addrs: str | None, as_json: bool) -> int:
     """Submit a job, wait for it, and print its results.
 
-    Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded, otherwise 1.
+    Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded and --output has their results,
+    otherwise 1.
 
     \b
     Examples:
@@ -63,8 +64,9 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
                 err=True,
             )
             raise
+        states = set()
         if results_file is not None:
-            write_results(results_file, handle.results(outcomes=True, pickles=False))
+            states = write_results(results_file, handle.results(outcomes=True, pickles=False))
         if as_json:
             print_json(info)
         else:
@@ -73,7 +75,7 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
             for line in summary(client, info) if info.failed else ():
                 echo(line, err=True)
         echo(verdict(info), err=True)
-    return 0 if info.state == "Finished" else 1
+    return 0 if info.state == "Finished" and "failed" not in states else 1
 
 
 @click.command()
@@ -174,11 +176,13 @@ def _show_results(client: "Client", info: "JobInfo", groups: set[str]) -> None:
         return
     results = client.results(info.id, outcomes=True, pickles=False)
     of_groups = (result for result in results if result.group in groups)
-    shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok]
+    # failed tasks are in the summary; in a finished job, an error says why a result cannot be shown
+    shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "Finished"]
     results.close()
     if not shown:
         return
-    print_table(("GROUP", "TASK", "RESULT"), [(one.group, one.index, cell(one.value)) for one in shown])
+    rows = [(one.group, one.index, cell(one.value) if one.ok else f"({one.error})") for one in shown]
+    print_table(("GROUP", "TASK", "RESULT"), rows)
     total = sum(group.total for group in info.groups if group.name in groups)
     if total > SHOWN_RESULTS:
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")

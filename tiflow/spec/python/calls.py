@@ -10,7 +10,6 @@ The items and results of `run_python` are pickled only if msgpack cannot represe
 """
 
 import pickle
-import reprlib
 import sys
 import traceback
 from collections.abc import Callable, Sequence
@@ -19,10 +18,10 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, TypeAlias
 
 import cloudpickle
-from msgspec import json, msgpack
+from msgspec import msgpack
 
-from tiflow.spec.python import pickler, versions
-from tiflow.spec.python.encoding import PICKLED, Pickled, encode_plain
+from tiflow.spec.python import json_copy, pickler, versions
+from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.spec.python.reducers import MAIN_NAMES
 from tiflow.spec.python.running import run
 
@@ -31,14 +30,10 @@ Outcome: TypeAlias = list[Any]
 CLOUDPICKLE: str = cloudpickle.__version__
 THE_INITIALIZER = "the initializer"  #: prefix of errors that break the whole pool
 TRACEBACK_CHARS_MAX = 64 << 10
-JSON_BYTES_MAX = 1 << 20  #: size of a pickle up to which it is sent with a JSON representation
-JSON_VALUES_MAX = 1 << 20  #: number of values in such a representation
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
 _SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
-_repr = reprlib.Repr()
-_repr.maxother = _repr.maxstring = _repr.maxlong = 100
 
 
 def dumps(value: object) -> bytes:
@@ -115,42 +110,11 @@ def encode(value: object, dump: Callable[[object], bytes] = dumps) -> bytes:
     if (plain := encode_plain(value)) is not None:
         return plain
     dumped = dump(value)
-    return msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(Pickled(_json(value, len(dumped)), dumped))))
-
-
-def _json(value: object, pickled_bytes: int) -> bytes:
-    """Return a JSON representation of a value, for readers that load no pickles.
-
-    Tuples become arrays, dataclasses objects, and dates strings. Other values are represented by their repr.
-    """
-    if pickled_bytes > JSON_BYTES_MAX:
-        return json.encode(f"<{type(value).__qualname__}: {pickled_bytes} bytes>")
     try:
-        if _count_values(value, {}) > JSON_VALUES_MAX:
-            return json.encode(_short_repr(value))
-        return json.encode(value, enc_hook=_to_json)
-    except Exception:  # noqa: BLE001  lone surrogates, what a __repr__ raises
-        return json.encode(_short_repr(value))
-
-
-def _count_values(value: Any, known: dict[int, int]) -> int:
-    """Count the values that JSON would contain. It repeats shared values, so the count can grow exponentially."""
-    if type(value) not in (list, tuple, dict, set):
-        return 1
-    if id(value) not in known:
-        known[id(value)] = 0
-        parts = value.values() if type(value) is dict else value
-        known[id(value)] = 1 + sum(_count_values(part, known) for part in parts)
-    return known[id(value)]
-
-
-def _to_json(value: Any) -> object:
-    """Convert numpy's numbers and arrays with `tolist`, and other values to their repr."""
-    return value.tolist() if hasattr(value, "tolist") else _short_repr(value)
-
-
-def _short_repr(value: object) -> str:
-    return _escape(_repr.repr(value))
+        pickled = Pickled(json_copy.of_pickled(value, len(dumped)), dumped)
+    except NoJson as error:
+        pickled = Pickled(b"", dumped, str(error))
+    return msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(pickled)))
 
 
 def decode(data: bytes) -> Any:

@@ -2,7 +2,7 @@
 
 Plain values are msgpack, which other languages can read: None, bool, int, float, str, bytes, lists, and dicts with
 str keys. Other values are a msgpack extension that contains a pickle, which only workers and clients load
-(`tiflow.spec.python.calls.decode`), and a JSON representation for other readers.
+(`tiflow.spec.python.calls.decode`), and a JSON copy for other readers if one can be made (`json_copy`).
 """
 
 from collections.abc import Iterable
@@ -17,9 +17,14 @@ _PLAIN = _SCALARS | {list, dict}
 _encode = msgpack.Encoder().encode
 
 
+class NoJson(Exception):
+    """A value has no JSON copy. The message is the reason."""
+
+
 class Pickled(Struct, array_like=True, frozen=True):
-    json: bytes
+    json: bytes  #: b"" if there is no copy
     pickle: bytes
+    reason: str = ""  #: why there is no copy
 
     @classmethod
     def of(cls, extension: msgpack.Ext) -> "Pickled":
@@ -38,9 +43,14 @@ def encode_plain(value: object) -> bytes | None:
 
 
 def decode_plain(data: bytes) -> object:
-    """Decode a value without loading pickles: from its JSON representation, if the value is not plain."""
+    """Decode a value without loading pickles: from its JSON copy, if it is not plain. Raises NoJson."""
     value = msgpack.decode(data)
-    return json.decode(Pickled.of(value).json) if isinstance(value, msgpack.Ext) else value
+    if not isinstance(value, msgpack.Ext):
+        return value
+    pickled = Pickled.of(value)
+    if not pickled.json:
+        raise NoJson(pickled.reason)
+    return json.decode(pickled.json)
 
 
 def _are_plain(values: Iterable[Any], seen: set[int]) -> bool:
