@@ -217,7 +217,9 @@ class Chaos:
             self._pause(POLL_S)
 
     def _check_results(self, id: str, keys: list[str], target: dict[str, int]) -> None:
-        results = self._retry_while_unavailable(lambda: list(self._client.results(id)), self._within_s)
+        results = self._retry_while_unavailable(
+            lambda: list(self._client.results(id, rerun_lost=True)), self._within_s
+        )
         got = {(one.group, one.index): one.value for one in results}
         truth = self._source.counts()
         wanted: dict[tuple[str, int], Any] = {

@@ -321,14 +321,17 @@ def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(
     lost = {task.index for task in job.tasks(limit=200) if task.executor == "e1"}
     assert len(lost) > 1
 
+    assert f"only on executor e1: {job.id} ({len(lost)});" in cluster.cli("executor", "drain", "e1").stderr
+
     cluster.kill("e1")
-    shown = cluster.cli("job", "results", job.id, timeout_s=40)
+    shown = cluster.cli("job", "results", job.id, "--rerun-lost", timeout_s=40)
 
     assert len(shown.stdout.splitlines()) == 200
     (line,) = shown.stderr.splitlines()
     assert line.startswith(f"results of job {job.id} were lost with executor ")
     assert [event.kind for event in client.events(job.id)].count("ended") == 2
     assert {task.index for task in job.tasks(limit=200) if task.attempt == 2} == lost
+    assert len(list(client.results(job.id))) == 200, "other readers get the new results"
 
 
 def first_child(pid: int) -> int:

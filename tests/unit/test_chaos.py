@@ -49,7 +49,7 @@ class Cluster:
         state = self.state if done else "Running"
         return SimpleNamespace(id=id, state=state, ended=done, error="", members=members)
 
-    def results(self, id: str) -> Any:
+    def results(self, id: str, *, rerun_lost: bool) -> Any:
         self._respond()
         statuses = self._statuses(id)
         tick = self.jobs[id]["target-tick"]

@@ -156,7 +156,7 @@ class Client:
     async def wait(self, id: str, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until a job has ended, and return its final state."""
     def results(
-        self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
+        self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> AsyncGenerator[Result]:
         """Yield the result of each task as soon as it is available, until the job has ended."""
     def history(self, id: str) -> AsyncGenerator[Ended]:
@@ -234,7 +234,7 @@ class JobHandle:
     async def wait(self, *, timeout_s: float | None = None, progress: bool = False) -> JobInfo:
         """Wait until the job has ended, and return its final state. See `Client.wait`."""
     def results(
-        self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
+        self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> AsyncGenerator[Result]:
         """Yield the result of each task as soon as it is available. See `Client.results`."""
     async def cancel(self) -> JobInfo:

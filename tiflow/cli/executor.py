@@ -1,20 +1,25 @@
 """`tiflow executor`: runs an executor; with a subcommand, manages the executors of the cluster."""
 
 import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
 
 from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, span
+from tiflow.errors import NotFound, TiflowError
 from tiflow.spec.model import is_automatic
 from tiflow.startup import importing
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.views import ExecutorInfo
+    from tiflow.spec.views import Ended, ExecutorInfo, JobInfo
 
 POLL_S = 0.2
+SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results on a drained executor
 
 
 @click.group(invoke_without_command=True)
@@ -130,6 +135,9 @@ def drain(name: str, deadline: str | None, wait: bool, master_addrs: str | None,
     again on another executor. This does not count as a failed attempt. An executor stays drained when it restarts,
     until `tiflow executor undrain`. Draining it again can only move the deadline forward.
 
+    Large results, logs and output files stay on the executor. A warning names the jobs with results that exist only
+    there.
+
     \b
     Examples:
       tiflow executor drain e7 --deadline 10m --wait
@@ -146,6 +154,8 @@ def drain(name: str, deadline: str | None, wait: bool, master_addrs: str | None,
         while wait and info.running:
             time.sleep(POLL_S)
             info = _named(client, info)
+        with suppress(TiflowError):  # the executor is drained anyway
+            _warn_about_results(client, info)
     if as_json:
         print_json(info)
     else:
@@ -167,6 +177,38 @@ def undrain(name: str, master_addrs: str | None, as_json: bool) -> None:
         print_json(info)
     else:
         echo(f"executor {info.name} is {_state(info)}")
+
+
+def _warn_about_results(client: "Client", info: "ExecutorInfo") -> None:
+    """Name the jobs with results that would be lost with the executor. Check the newest jobs, for a limited time."""
+    from tiflow.spec.model import KeptResult, decode_results
+
+    stop_s = time.monotonic() + SEARCH_S_MAX
+    jobs = client.list(limit=SEARCH_JOBS_MAX)
+    is_complete = not (jobs.next or jobs.warning)
+    counts: Counter[str] = Counter()
+    for id, row in _rows(client, jobs):
+        if row.executor == info.uid and row.results:
+            counts.update(id for one in decode_results(row.results) if isinstance(one, KeptResult) and not one.url)
+        if time.monotonic() > stop_s:
+            is_complete = False
+            break
+    if counts:
+        named = ", ".join(f"{id} ({count})" for id, count in counts.items())
+        echo(
+            f"warning: results of these jobs exist only on executor {info.name}: {named}; before you remove it, save "
+            "them with `tiflow job results ID --output FILE`",
+            err=True,
+        )
+    if not is_complete:
+        echo(f"only the newest jobs were checked for results that exist only on executor {info.name}", err=True)
+
+
+def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, Ended]]":
+    for job in jobs:
+        if job.result_rows and job.type != "pool":  # a pool fetches its results at once
+            with suppress(NotFound):  # deleted in the meantime
+                yield from ((job.id, row) for row in client.history(job.id))
 
 
 def _named(client: "Client", info: "ExecutorInfo") -> "ExecutorInfo":

@@ -121,7 +121,9 @@ class Client(JobMethods):
         self.secrets = Secrets(self._masters)  #: secrets of jobs; see `Secrets`
         self.audit = Audit(self._masters)  #: who has done what; see `Audit`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
-        self.schedules = Schedules(self._masters, self._rng, self._clock, lambda id, uid: JobHandle(self, id, uid))
+        self.schedules = Schedules(
+            self._masters, self._rng, self._clock, lambda id, uid: JobHandle(self, id, uid, _is_awaited=True)
+        )
 
     def close(self) -> None:
         """Close all connections."""
@@ -181,7 +183,7 @@ class Client(JobMethods):
                 job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
             else:
                 job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
-        return JobHandle(self, job.id, job.uid)
+        return JobHandle(self, job.id, job.uid, _is_awaited=True)
 
     def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value.
@@ -341,7 +343,7 @@ class Client(JobMethods):
             self._has_same_python = usable_slots(self._masters, group.selectors) > 0
         fast = is_fast(options)
         job = self.submit(job_spec((group,), options))
-        return JobHandle(self, job.id, job.uid, fast=True) if fast else job
+        return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
 
     def run_job(
         self,

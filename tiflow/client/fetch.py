@@ -1,6 +1,7 @@
 """Fetches large results, which are kept on the executors or in a shared store, and not in the log.
 
-If a result is lost, its task runs again or the job fails, depending on `on_lost_result`.
+If a result is lost, its task runs again or the job fails, depending on `on_lost_result`. A reader that only
+looks at an ended job changes nothing, and gets an error.
 """
 
 import hashlib
@@ -77,6 +78,7 @@ class Fetcher:
         self._executors = executors
         self._job_id = job_id
         self._uid = uid
+        self.reports_losses = True  #: whether the masters are told of a lost result, which changes the job
         self._warned: set[str] = set()  #: executors whose lost results were logged
         self._store_reader: ExecutorInfo | None = None  #: has read the store when this process could not
         self._store: str | None = None  #: URL of the shared store according to the masters; None: not yet known
@@ -201,6 +203,11 @@ class Fetcher:
         return next((executor for executor in executors if executor.uid == uid), None)
 
     def _lost(self, kept: Kept, *, missing: bool, others_from: int | None) -> Fetched:
+        if not self.reports_losses:
+            return (
+                "the task succeeded, but its result was lost with its executor; to run the task again, use "
+                f"`tiflow job results {self._job_id} --rerun-lost`, or rerun_lost=True in Python"
+            )
         request = api.RerunLost(
             id=self._job_id, uid=self._uid, row=kept.row, index=kept.index, missing=missing, others_from=others_from
         )

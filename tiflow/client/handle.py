@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from tiflow.client.jobs import NO_ROWS
@@ -33,6 +33,8 @@ class JobHandle:
     id: str  #: job id
     uid: int  #: unique number of the submission; a later job with the same id has another one
     fast: bool = False  #: whether it was submitted with ``durability="fast"``
+    # whether this program submitted the job and has not asked for its results yet
+    _is_awaited: bool = field(default=False, compare=False, repr=False)
 
     def _ipython_display_(self) -> None:
         from tiflow.client import notebook
@@ -53,11 +55,22 @@ class JobHandle:
         return self.client.wait(self.id, timeout_s=timeout_s, progress=progress)
 
     def results(
-        self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
+        self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> Generator[Result, None, None]:
-        """Yield the result of each task as soon as it is available. See `Client.results`."""
+        """Yield the result of each task as soon as it is available. See `Client.results`.
+
+        After you submit a job, the first call computes lost results again even if the job has ended.
+        """
+        rerun_lost = rerun_lost or self._is_awaited
+        object.__setattr__(self, "_is_awaited", False)
         return self.client._results(
-            self.id, self.uid, ordered=ordered, outcomes=outcomes, pickles=pickles, fast=self.fast
+            self.id,
+            self.uid,
+            ordered=ordered,
+            outcomes=outcomes,
+            pickles=pickles,
+            rerun_lost=rerun_lost,
+            fast=self.fast,
         )
 
     def cancel(self) -> JobInfo:

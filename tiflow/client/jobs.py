@@ -249,11 +249,12 @@ class JobMethods(ClusterMethods):
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
     def results(
-        self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True
+        self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> Generator[Result, None, None]:
         """Yield the result of each task as soon as it is available, until the job has ended.
 
-        A result that is lost with its executor is computed again.
+        If you wait for the job, a result that is lost with its executor is computed again. If the job had already
+        ended, no task runs again without `rerun_lost`, and a task whose result is lost counts as failed.
 
         Example::
 
@@ -266,12 +267,13 @@ class JobMethods(ClusterMethods):
             outcomes: For a task without a result, yield a `Result` with its error instead of raising TaskFailed.
             pickles: Load pickled values, which can run arbitrary code. Use False for jobs of untrusted users: such
                 values are then replaced by their JSON copy. A task whose value has no copy counts as failed.
+            rerun_lost: Run tasks again whose results are lost, even if the job has ended.
 
         Raises:
             NotFound: The job does not exist.
             TaskFailed: A task failed, was canceled or was skipped.
         """
-        return self._results(id, 0, ordered=ordered, outcomes=outcomes, pickles=pickles)
+        return self._results(id, 0, ordered=ordered, outcomes=outcomes, pickles=pickles, rerun_lost=rerun_lost)
 
     def history(self, id: str) -> Iterator[Ended]:
         """Yield the recorded ends of tasks up to now, the oldest first.
@@ -418,7 +420,7 @@ class JobMethods(ClusterMethods):
                 yield update
 
     def _results(
-        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, fast: bool = False
+        self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, rerun_lost: bool, fast: bool = False
     ) -> Generator[Result, None, None]:
         bound = uid or self.get(id).uid
 
@@ -429,10 +431,14 @@ class JobMethods(ClusterMethods):
                 return {}  # the group was dropped
 
         fetch = Fetcher(self._masters, self._executors, id, bound)
-        decode = calls.decode if pickles else decode_plain
-        collector = Collector(
-            lambda from_row: self._watch(id, bound, from_row, fast), fetch, states, decode, fast=fast
-        )
+        fetch.reports_losses = rerun_lost
+
+        def watch(from_row: Callable[[], int]) -> Iterator[JobUpdate]:
+            for update in self._watch(id, bound, from_row, fast):
+                fetch.reports_losses |= not update.job.ended  # this reader waits for the job
+                yield update
+
+        collector = Collector(watch, fetch, states, calls.decode if pickles else decode_plain, fast=fast)
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
                 if not (outcomes or result.ok):

@@ -80,6 +80,7 @@ class Collector:
         self._threads: tuple[ThreadPoolExecutor, threading.Event] | None = None  #: for fetches, and their stop
         self._updates: Iterator[JobUpdate] | None = None
         self._ended = False
+        self._job_ended = False  #: according to the latest update; rows may be left to read
         self._next_row = 0
         self._done: dict[str, bytearray] = {}  #: group → one byte per task: 1 if its result was yielded
         self._results: dict[Key, Result | Encoded | Kept] = {}  #: results that were not yielded yet, oldest first
@@ -189,6 +190,10 @@ class Collector:
         if isinstance(fetched, bytes):
             return self._finish(key, (fetched, kept.attempt))
         if isinstance(fetched, str):
+            while self._job_ended and self._results.get(key) is kept and self._read_update():
+                pass  # a later row has the result if another reader had the task run again
+            if self._results.get(key, kept) is not kept:
+                return None
             return self._finish(key, Result(*key, None, fetched, kept.attempt, "failed"))
         if self._results.get(key) is kept:
             del self._results[key]
@@ -241,6 +246,7 @@ class Collector:
         if update is None:
             self._updates, self._ended = None, True
             return False
+        self._job_ended = update.job.ended
         for group in update.job.groups:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name

@@ -624,10 +624,26 @@ def test_a_result_that_is_lost_with_its_executor_is_computed_again(
 
     master.on_rerun = rerun
 
-    results = sorted(client.results("a", ordered=ordered), key=lambda result: result.index)
+    def read(source: Any, *id: str, **options: bool) -> list[Any]:
+        results = source.results(*id, ordered=ordered, outcomes=True, **options)
+        return [(one.value, one.attempt) for one in sorted(results, key=lambda one: one.index)]
 
-    assert [(result.value, result.attempt) for result in results] == [("again", 2), ("small", 1)]
+    assert read(client, "a") == read(client.job("a")) == [(None, 1), ("small", 1)], "the job has ended"
+    assert "RerunLost" not in master.calls
+    assert read(client, "a", rerun_lost=True) == read(client, "a") == [("again", 2), ("small", 1)]
     assert master.calls.count("RerunLost") == 1
+
+
+def test_only_a_reader_that_waits_for_a_job_reports_a_lost_result(client: Client, master: Any):
+    job = client.run_command(["true"], id="a")
+    master.add_job("a", 1)
+    master.add_row("a", 0, 1, values([4, "0" * 64]), executor="dead")
+    master.enter = _refuse_rerun
+
+    assert "too many losses" in next(client.results("a", outcomes=True)).error, "the job runs"
+    master.end("a")
+    assert "too many losses" in next(job.results(outcomes=True)).error, "the first read of the submitter"
+    assert "--rerun-lost" in next(job.results(outcomes=True)).error
 
 
 def test_a_result_is_fetched_from_an_executor_with_a_new_address(client: Client, master: Any, executor: Any):
@@ -647,7 +663,7 @@ def test_a_lost_result_that_cannot_be_computed_again_is_a_failure(client: Client
 
     master.enter = _refuse_rerun
 
-    (result,) = client.results("a", outcomes=True)
+    (result,) = client.results("a", outcomes=True, rerun_lost=True)
 
     assert not result.ok
     assert result.error == "the result was lost with its executor, and its task cannot run again: too many losses"

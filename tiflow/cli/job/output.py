@@ -31,8 +31,11 @@ if TYPE_CHECKING:
 @click.argument("job_id", metavar="ID")
 @click.option("--output", default="-", metavar="FILE", help="File to write to. Default: - (stdout).")
 @click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
+@click.option("--rerun-lost", is_flag=True, help="Run tasks of an ended job again if their results are lost.")
 @client_options
-def results(job_id: str, output: str, unordered: bool, master_addrs: str | None, as_json: bool) -> int:
+def results(
+    job_id: str, output: str, unordered: bool, rerun_lost: bool, master_addrs: str | None, as_json: bool
+) -> int:
     """Print the results of a job.
 
     Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
@@ -50,7 +53,7 @@ def results(job_id: str, output: str, unordered: bool, master_addrs: str | None,
     del as_json  # the output is always JSON
     with connect(master_addrs) as client, open_results(output) as file:
         assert file is not None, "output has a default"
-        found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False)
+        found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False, rerun_lost=rerun_lost)
         states = write_results(file, found)
     return 0 if states <= {"succeeded"} else 1
 

@@ -18,7 +18,7 @@ from tiflow.cli.job.output import open_results, write_results
 from tiflow.cli.job.text import cell, verdict
 
 if TYPE_CHECKING:
-    from tiflow.client.client import Client
+    from tiflow.client.handle import JobHandle
     from tiflow.spec.model import GroupSpec, JobSpec
     from tiflow.spec.views import JobInfo
 
@@ -71,7 +71,7 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
             print_json(info)
         else:
             if results_file is None:
-                _show_results(client, info, {group.name for group in spec.groups if _has_results(group)})
+                _show_results(handle, info, {group.name for group in spec.groups if _has_results(group)})
             for line in summary(client, info) if info.failed else ():
                 echo(line, err=True)
         echo(verdict(info), err=True)
@@ -171,10 +171,10 @@ def _has_results(group: "GroupSpec") -> bool:
     return not isinstance(group.work, Command) or bool(group.work.result)
 
 
-def _show_results(client: "Client", info: "JobInfo", groups: set[str]) -> None:
+def _show_results(handle: "JobHandle", info: "JobInfo", groups: set[str]) -> None:
     if not groups:
         return
-    results = client.results(info.id, outcomes=True, pickles=False)
+    results = handle.results(outcomes=True, pickles=False)
     of_groups = (result for result in results if result.group in groups)
     # failed tasks are in the summary; in a finished job, an error says why a result cannot be shown
     shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "Finished"]
