@@ -68,6 +68,10 @@ test: dev-setup  ## Run the fast tests: unit and golden
 other_pythons:  ## Run the fast tests with each other installed Python from 3.12 on
 	scripts/other-pythons.sh $(PYTEST_ARGS)
 
+.PHONY: lowest_versions
+lowest_versions: dev-setup  ## Run a small cluster with the lowest versions of dependencies that pyproject.toml allows
+	scripts/lowest-versions.sh
+
 .PHONY: engine_unit_test
 engine_unit_test:  ## Install everything and run all checks and tests, as CI does; PYTEST_ARGS="-k word" selects tests
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || scripts/test-setup.sh
@@ -199,9 +203,12 @@ bench-meta: dev-setup  ## Measure checkpoints: writes per second to the masters,
 
 ##@ Maintain
 
+# Generated code needs libraries that are at least as new as its generator, so this release must match the lower
+# bound of protobuf.
 .PHONY: proto
 proto: dev-setup  ## Generate the gRPC code from the .proto files
-	$(PY) -m grpc_tools.protoc -I. --python_out=. --pyi_out=. --grpc_python_out=. $(PROTOS)
+	.venv/bin/uv run --quiet --isolated --no-project --python 3.11 --with grpcio-tools==1.62.3 \
+	    python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. --grpc_python_out=. $(PROTOS)
 
 .PHONY: web-vendor
 web-vendor:  ## Download and check the libraries of the dashboard, and write them to tiflow/web/static/vendor (npm)

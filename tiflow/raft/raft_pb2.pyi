@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -64,7 +63,7 @@ class Hello(_message.Message):
     process: Process
     acknowledged_index: int
     acknowledged_term: int
-    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: _Optional[bool] = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., acknowledged_index: _Optional[int] = ..., acknowledged_term: _Optional[int] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., fresh: bool = ..., term: _Optional[int] = ..., origin: _Optional[str] = ..., format: _Optional[int] = ..., protocol_oldest: _Optional[int] = ..., session: _Optional[int] = ..., process: _Optional[_Union[Process, _Mapping]] = ..., acknowledged_index: _Optional[int] = ..., acknowledged_term: _Optional[int] = ...) -> None: ...
 
 class Message(_message.Message):
     __slots__ = ("term", "delay_ms", "append_entries", "snapshot_chunk", "append_reply", "vote_request", "vote_reply", "pre_vote_request", "pre_vote_reply", "timeout_now")
@@ -120,7 +119,7 @@ class SnapshotChunk(_message.Message):
     offset: int
     data: bytes
     last: bool
-    def __init__(self, commit_index: _Optional[int] = ..., round: _Optional[int] = ..., index: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., last: _Optional[bool] = ...) -> None: ...
+    def __init__(self, commit_index: _Optional[int] = ..., round: _Optional[int] = ..., index: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., last: bool = ...) -> None: ...
 
 class AppendReply(_message.Message):
     __slots__ = ("next_index", "success", "reset", "round", "snapshot_offset")
@@ -134,7 +133,7 @@ class AppendReply(_message.Message):
     reset: bool
     round: int
     snapshot_offset: int
-    def __init__(self, next_index: _Optional[int] = ..., success: _Optional[bool] = ..., reset: _Optional[bool] = ..., round: _Optional[int] = ..., snapshot_offset: _Optional[int] = ...) -> None: ...
+    def __init__(self, next_index: _Optional[int] = ..., success: bool = ..., reset: bool = ..., round: _Optional[int] = ..., snapshot_offset: _Optional[int] = ...) -> None: ...
 
 class VoteRequest(_message.Message):
     __slots__ = ("last_index", "last_term")
@@ -164,7 +163,7 @@ class PreVoteReply(_message.Message):
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     id: int
     granted: bool
-    def __init__(self, id: _Optional[int] = ..., granted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., granted: bool = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ()

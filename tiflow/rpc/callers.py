@@ -102,9 +102,6 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     def add_generic_rpc_handlers(self, services: Iterable[Any]) -> None:
         self._services += services
 
-    def add_registered_method_handlers(self, *_: object) -> None:
-        """Generated code adds each service in both ways."""
-
     def service(self, call: Any) -> Any:
         handler = next(filter(None, (one.service(call) for one in self._services)), None)
         if handler is None:

@@ -1,8 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from collections.abc import Iterable as _Iterable, Mapping as _Mapping
-from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -98,7 +97,7 @@ class Hello(_message.Message):
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     reads_more: bool
     key: bytes
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: _Optional[bool] = ..., draining: _Optional[bool] = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: _Optional[bool] = ..., key: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., reads_more: bool = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms")
@@ -140,7 +139,7 @@ class TaskEvent(_message.Message):
     run_us: int
     cpu_us: int
     memory_bytes: int
-    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: _Optional[bool] = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, placement: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class Events(_message.Message):
     __slots__ = ("seq", "events")
@@ -251,7 +250,7 @@ class Members(_message.Message):
     placement: int
     term: int
     more: bool
-    def __init__(self, job_uid: _Optional[int] = ..., whole: _Optional[bool] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., placement: _Optional[int] = ..., term: _Optional[int] = ..., more: _Optional[bool] = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., whole: bool = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., placement: _Optional[int] = ..., term: _Optional[int] = ..., more: bool = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("name", "kind", "state", "attempt", "failures", "losses", "executor", "address", "error", "status", "result", "last_end", "digest")
@@ -315,7 +314,7 @@ class Access(_message.Message):
     REVOKED_REVISION_FIELD_NUMBER: _ClassVar[int]
     is_required: bool
     revoked_revision: int
-    def __init__(self, is_required: _Optional[bool] = ..., revoked_revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, is_required: bool = ..., revoked_revision: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project")
@@ -359,7 +358,7 @@ class Assignment(_message.Message):
     traceparents: _containers.ScalarMap[int, str]
     secrets: _containers.ScalarMap[str, str]
     project: str
-    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: _Optional[bool] = ..., traceparents: _Optional[_Mapping[int, str]] = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ...) -> None: ...
+    def __init__(self, placement: _Optional[int] = ..., job_id: _Optional[str] = ..., job_uid: _Optional[int] = ..., group: _Optional[bytes] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., attempt: _Optional[int] = ..., items: _Optional[bytes] = ..., left: _Optional[bytes] = ..., tentative: bool = ..., traceparents: _Optional[_Mapping[int, str]] = ..., secrets: _Optional[_Mapping[str, str]] = ..., project: _Optional[str] = ...) -> None: ...
 
 class Assignments(_message.Message):
     __slots__ = ("term", "assignments")
@@ -594,7 +593,7 @@ class LogsRequest(_message.Message):
     tail_bytes: int
     since_ms: int
     offsets: _containers.ScalarMap[str, int]
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: _Optional[bool] = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class OutputRequest(_message.Message):
     __slots__ = ("job_uid", "position", "follow")
@@ -604,7 +603,7 @@ class OutputRequest(_message.Message):
     job_uid: int
     position: int
     follow: bool
-    def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
+    def __init__(self, job_uid: _Optional[int] = ..., position: _Optional[int] = ..., follow: bool = ...) -> None: ...
 
 class OutputPiece(_message.Message):
     __slots__ = ("group", "index", "stream", "data", "position")

@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Runs some tests of clusters with the lowest version of each dependency that pyproject.toml allows.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+directory=.tools/lowest-versions
+python=$directory/bin/python
+rm -rf "$directory"
+.venv/bin/uv venv --quiet --python .venv/bin/python "$directory"
+.venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct -r pyproject.toml
+grep -oE '^(pytest|pytest-asyncio|hypothesis|prometheus-client|pyyaml)==[^ ]+' requirements-dev.lock |
+    .venv/bin/uv pip install --quiet --python "$python" -r -
+pwd >"$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
+
+TIFLOW_TEST_SLOWDOWN=${TIFLOW_TEST_SLOWDOWN:-2} "$python" -m pytest -q "$@" </dev/null \
+    tests/unit/spec/test_encoding.py \
+    tests/unit/client/test_client.py::test_a_reported_status_is_decoded_as_a_table \
+    tests/unit/cli/test_cli.py::test_a_mistake_is_one_line_and_an_exit_code \
+    tests/cluster/test_rest.py::test_a_job_is_submitted_read_retried_and_deleted \
+    'tests/cluster/test_rest.py::test_old_callers_work_until_a_proof_is_required[True]' \
+    tests/cluster/test_failover.py::test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once
