@@ -46,6 +46,7 @@ def document() -> dict[str, Any]:
     kinds = [Error, *(kind for route in ROUTES for kind in (route.answer, route.query, *bodies(route)))]
     kinds = [kind for kind in kinds if isinstance(kind, type)]
     references, schemas = json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    _spell_out_arrays(schemas)
     schema_of = dict(zip(kinds, references, strict=True))
     queries = {kind: schemas.pop(kind.__name__)["properties"] for kind in {route.query for route in ROUTES}}
     for name, example in _EXAMPLES.items():
@@ -61,6 +62,17 @@ def document() -> dict[str, Any]:
         "security": [{name: []} for name in _PROOFS],
         "components": {"schemas": schemas, "securitySchemes": _PROOFS},
     }
+
+
+def _spell_out_arrays(node: object) -> None:
+    """Give each array a schema in `items`. It may be missing or false, but generators of clients refuse that."""
+    if isinstance(node, dict):
+        if node.get("type") == "array" and not node.get("items"):
+            node["items"] = {}  # tuples also have maxItems
+        node = list(node.values())
+    if isinstance(node, list):
+        for part in node:
+            _spell_out_arrays(part)
 
 
 def bodies(route: Route) -> tuple[Any, ...]:

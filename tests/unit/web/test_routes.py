@@ -1,5 +1,6 @@
 """The table of routes and its reference. `python -m tests.unit.web.test_routes` updates docs/rest.md."""
 
+import json
 from pathlib import Path
 
 from tiflow.framework.port import RESERVED_ROUTES
@@ -30,6 +31,12 @@ def test_the_docs_list_all_routes():
 def test_the_document_has_an_operation_with_its_own_id_for_each_route():
     paths = openapi.document()["paths"].values()
     assert len({operation["operationId"] for path in paths for operation in path.values()}) == len(ROUTES)
+
+
+def test_each_array_has_a_schema_for_its_items_as_generators_of_clients_require():
+    nodes = []
+    json.loads(json.dumps(openapi.document()), object_hook=lambda node: nodes.append(node) or node)
+    assert {type(node.get("items")) for node in nodes if node.get("type") == "array"} == {dict}
 
 
 def test_no_route_hides_one_of_a_job_master():
