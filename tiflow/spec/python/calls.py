@@ -105,13 +105,13 @@ def misfit(python: str, cloudpickle_version: str) -> str:
     return ""
 
 
-def encode(value: object, dump: Callable[[object], bytes] = dumps) -> bytes:
-    """Encode an item or a result of any type. Raises the errors of pickling."""
+def encode(value: object, dump_item: Callable[[object], bytes] | None = None) -> bytes:
+    """Encode a result of any type, or an item with `dump_item`. Raises the errors of pickling."""
     if (plain := encode_plain(value)) is not None:
         return plain
-    dumped = dump(value)
-    try:
-        pickled = Pickled(json_copy.of_pickled(value, len(dumped)), dumped)
+    dumped = (dump_item or dumps)(value)
+    try:  # only workers read pickled items, and a copy would count towards the size limit of the job
+        pickled = Pickled(b"" if dump_item else json_copy.of_pickled(value, len(dumped)), dumped)
     except NoJson as error:
         pickled = Pickled(b"", dumped, str(error))
     return msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(pickled)))

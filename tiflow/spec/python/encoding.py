@@ -2,7 +2,7 @@
 
 Plain values are msgpack, which other languages can read: None, bool, int, float, str, bytes, lists, and dicts with
 str keys. Other values are a msgpack extension that contains a pickle, which only workers and clients load
-(`tiflow.spec.python.calls.decode`), and a JSON copy for other readers if one can be made (`json_copy`).
+(`tiflow.spec.python.calls.decode`), and for results a JSON copy for other readers, if one can be made (`json_copy`).
 """
 
 from collections.abc import Iterable
