@@ -83,4 +83,4 @@ def test_commands_escape_the_text_of_tasks_and_executors(
 
     assert [command for command, text in outputs.items() if not text.replace("\n", "").isprintable()] == []
     assert r"\u001b]0;owned" in outputs["job logs"]
-    assert ESCAPES in json.loads(outputs["job results x --json"])["error"]
+    assert ESCAPES in json.loads(outputs["job results x --json"].splitlines()[0])["error"]
