@@ -106,8 +106,13 @@ def _parts_with_repeated_fields(kind: Any) -> dict[int, Any]:
     return {
         field.number: part
         for field in kind.fields
-        if (part := field.message_type) and any(inner.is_repeated or inner.message_type for inner in part.fields)
+        if (part := field.message_type) and any(_is_repeated(inner) or inner.message_type for inner in part.fields)
     }
+
+
+def _is_repeated(field: Any) -> bool:
+    # older releases of protobuf have only `label`, and newer ones only `is_repeated`
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 def _varint(data: memoryview, at: int) -> tuple[int, int]:
