@@ -584,7 +584,7 @@ def test_a_result_that_stays_damaged_is_computed_again(client: Client, master: A
     executor.damaged = sys.maxsize
     master.on_rerun = lambda request: master.add_row("a", 0, 1, values("again"), attempt=2)
 
-    assert [result.value for result in client.results("a")] == ["again"]
+    assert [result.value for result in client.results("a", rerun_lost=True)] == ["again"]
 
 
 @pytest.mark.parametrize("ordered", [True, False])
