@@ -245,7 +245,10 @@ def test_a_job_file_is_run_and_followed_to_its_end(cluster: Cluster, tmp_path: P
     (tmp_path / "job.toml").write_text('type = "python"\nfunction = "double:double"\nitems = [1, 2, 3]\n')
     output = tmp_path / "out.jsonl"
 
-    cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "doubles", "--output", str(output), check=True)
+    output.write_text("of an earlier job\n")
+    for is_refused in (False, True):  # a command that is refused leaves the file as it is
+        done = cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "doubles", "--output", str(output))
+        assert bool(done.returncode) == is_refused, done.stderr
 
     assert [json.loads(line)["value"] for line in output.read_text().splitlines()] == [2, 4, 6]
     shown = cluster.cli("job", "list", "--json", check=True)

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain, islice, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -176,14 +177,15 @@ def files(
 
 @contextmanager
 def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
-    """Open the file for results before the job is submitted, so that a wrong name is found first."""
+    """Open the file for results before the job is submitted, so that a wrong name is found first. It keeps its
+    content until `write_results` has results."""
     if output is None:
         yield None
     elif output == "-":
         yield sys.stdout.buffer
     else:
         try:
-            file = open(output, "wb")  # noqa: SIM115  closed below
+            file = open(output, "ab")  # noqa: SIM115  closed below
         except OSError as error:
             raise InvalidArgument(
                 f"--output = {output}: cannot be written ({error.strerror}); use another file, or - for stdout"
@@ -197,7 +199,11 @@ def write_results(file: IO[bytes], results: "Iterable[Result]") -> set[str]:
     from tiflow.spec.python.json_copy import with_named_floats
 
     states: set[str] = set()
-    for result in results:
+    first = list(islice(results := iter(results), 1))
+    if file is not sys.stdout.buffer:
+        with suppress(OSError):  # a pipe or a device
+            file.truncate(0)
+    for result in chain(first, results):
         line = json_line(result)
         if b"null" in line and result.value is not None:
             line = json_line({**vars(result), "value": with_named_floats(result.value)})

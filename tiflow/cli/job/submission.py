@@ -179,12 +179,11 @@ def _show_results(handle: "JobHandle", info: "JobInfo", groups: set[str]) -> Non
     # failed tasks are in the summary; in a finished job, an error says why a result cannot be shown
     shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "Finished"]
     results.close()
-    if not shown:
-        return
     rows = [(one.group, one.index, cell(one.value) if one.ok else f"({one.error})") for one in shown]
-    print_table(("GROUP", "TASK", "RESULT"), rows)
+    if rows:
+        print_table(("GROUP", "TASK", "RESULT"), rows)
     total = sum(group.total for group in info.groups if group.name in groups)
-    if total > SHOWN_RESULTS:
+    if total > SHOWN_RESULTS and (rows or info.succeeded):
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
 
 
