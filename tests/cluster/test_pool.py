@@ -2,6 +2,9 @@
 (Lib/test/test_concurrent_futures), and additional features of pools."""
 
 import asyncio
+import copyreg
+import dataclasses
+import enum
 import importlib
 import os
 import pickle
@@ -797,11 +800,12 @@ def test_equal_objects_do_not_share_the_changes_that_their_calls_make(pool: Pool
 
 def test_items_are_pickled_when_their_generator_yields_them(client: tiflow.Client, pool: PoolExecutor):
     def frames() -> Iterator[list[int]]:
-        frame = [0]
         for frame[0] in range(3):
             yield frame
 
-    assert list(pool.map(sum, frames())) == list(client.map(sum, frames())) == [0, 1, 2]
+    frame = [0]
+    for function in (sum, lambda item: item[0] * len(frame)):  # the second one brings the frame, too
+        assert list(pool.map(function, frames())) == list(client.map(function, frames())) == [0, 1, 2]
 
 
 def test_a_function_and_its_items_share_their_objects(client: tiflow.Client):
@@ -859,12 +863,46 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
     assert run_python(cluster, "-c", script) == "done\n"
 
 
-def test_a_generator_of_random_numbers_in_a_global_gets_a_warning(pool: PoolExecutor, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "value", "words"),
+    [("dice", random.Random(), "same random numbers"), ("dispatch_table", copyreg.dispatch_table, "copyreg use")],
+)
+def test_a_global_whose_copy_misleads_gets_a_warning(pool: PoolExecutor, monkeypatch, name: str, value, words: str):
     main = vars(sys.modules["__main__"])
-    monkeypatch.setitem(main, "dice", random.Random())
+    monkeypatch.setitem(main, name, value)
 
-    with pytest.warns(RuntimeWarning, match="copy of the global dice"):
-        pool.submit(eval("lambda: dice.random()", main))
+    with pytest.warns(RuntimeWarning, match=f"copy of the global {name}, .*{words}"):
+        pool.submit(eval(f"lambda: bool({name})", main))
+
+
+def test_an_object_of_a_module_is_no_sentinel_once_it_has_a_state(monkeypatch):
+    assert pickle.loads(calls.dumps(dataclasses.KW_ONLY)) is dataclasses.KW_ONLY
+    monkeypatch.setattr(dataclasses.KW_ONLY, "factor", 2, raising=False)
+    assert pickle.loads(calls.dumps(dataclasses.KW_ONLY)) is not dataclasses.KW_ONLY
+
+
+def test_an_enum_that_would_get_other_values_is_refused():
+    class Unit(enum.StrEnum):
+        def __new__(cls, number: int, label: str):
+            member = str.__new__(cls, label)
+            member._value_ = number
+            return member
+
+        METER = 1, "meter"
+
+    with pytest.raises(pickle.PicklingError, match="define the enum in a module"):
+        calls.dumps(Unit)
+
+
+async def test_asyncio_cancels_without_waiting_for_the_leader(client: tiflow.Client, monkeypatch):
+    with client.executor(selectors=["nowhere"]) as pool:
+        monkeypatch.setattr(pool._job, "cancel_waiting", lambda futures: [])
+        future = pool.submit(abs, 1)
+        asyncio.wrap_future(future).cancel()
+        await asyncio.sleep(0)
+        was_canceled = future.cancelled()
+        pool.cancel(future, force=True)
+    assert was_canceled
 
 
 def test_dask_sees_the_slots_of_the_cluster(client: tiflow.Client, monkeypatch):

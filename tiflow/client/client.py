@@ -230,7 +230,8 @@ class Client(JobMethods):
             InvalidArgument, AlreadyExists, ResourceExhausted: See `run_python`.
         """
         if callable(function) and not more:  # faster: without a wrapper, the function can be sent by name
-            return (result.value for result in self.run_python(function, iter(items), **options).results())
+            items = iter(items) if isinstance(items, str | bytes) else items  # which `run_python` refuses
+            return (result.value for result in self.run_python(function, items, **options).results())
         return self._call_each(function, zip(items, *more, strict=False), options)
 
     def _call_each(

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from functools import partial
 from itertools import islice
@@ -125,10 +125,12 @@ class PoolExecutor(Executor):
             raise ValueError("chunksize must be >= 1.")
         end_s = None if timeout is None else timeout + time.monotonic()
         rows = zip(*iterables, strict=False)
+        may_change = not all(isinstance(iterable, Sequence) for iterable in iterables)
+        submit = partial(self._job.submit, wanted=False, may_change=may_change)
         if chunksize == 1:
-            return _results(self._job.submit(fn, ((row, {}) for row in rows), wanted=False), end_s)
+            return _results(submit(fn, ((row, {}) for row in rows)), end_s)
         chunks = iter(lambda: list(islice(rows, chunksize)), [])
-        futures = self._job.submit(partial(calls.call_each, fn), (((chunk,), {}) for chunk in chunks), wanted=False)
+        futures = submit(partial(calls.call_each, fn), (((chunk,), {}) for chunk in chunks))
         return (value for chunk in _results(futures, end_s) for value in chunk)
 
     def cancel(self, future: Future[Any], *, force: bool = False) -> bool:

@@ -7,6 +7,7 @@ future, moves it out of the state `pending`. More threads fetch large results.
 
 import math
 import queue
+import sys
 import threading
 import time
 from collections import deque
@@ -47,7 +48,7 @@ from tiflow.spec.model import (
     JobSpec,
     decode_results,
 )
-from tiflow.spec.python import calls, pickler
+from tiflow.spec.python import calls, pickler, singletons
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import Ended, JobInfo
 
@@ -108,6 +109,8 @@ class PoolFuture(Future[Any]):
 
     def cancel(self) -> bool:
         """Cancel the call. True means that it never runs, which only the leader knows of a call that was sent."""
+        if sys._getframe(1).f_globals.get("__name__") == "asyncio.futures":
+            return self._cancel_unless_running()  # asyncio ignores the answer, and its event loop must not wait
         return self.cancelled() or bool(self.job.cancel_waiting([self]))
 
     def stop(self) -> bool:
@@ -228,11 +231,12 @@ class PoolJob:
         arguments: Iterable[tuple[tuple[Any, ...], dict[str, Any]]],
         *,
         wanted: bool = True,
+        may_change: bool = False,
     ) -> list[Any]:
         """Submit calls of a function, and return a future for each one.
 
         The function is pickled immediately, because its state may change later. With `wanted=False`, large results
-        are only fetched after `PoolFuture.want`, or after `close`.
+        are only fetched after `PoolFuture.want`, or after `close`. `may_change`: see `PickledFunction`.
         """
         self._check_open()
         futures: list[PoolFuture] = []
@@ -243,7 +247,7 @@ class PoolJob:
             future.wanted = wanted
             futures.append(future)
             try:
-                pickled = pickled or calls.PickledFunction(function)
+                pickled = pickled or calls.PickledFunction(function, may_change=may_change)
                 call = _Pending(pickled.pickled, pickled.dump_arguments(args, kwargs), future, name)
                 _check_size(call)
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
@@ -253,8 +257,8 @@ class PoolJob:
                 future.set_exception(error)
             else:
                 pending.append(call)
-        if pickled is not None and pickled.used and not self._work.initializer:  # which may seed the generator
-            pickler.warn_of_generators(pickled.used)
+        if pickled is not None:
+            singletons.warn_of_copies(pickled.used, has_initializer=bool(self._work.initializer))
         if not self._pending:  # these are the first calls of a group
             self._main = pickler.dump_main()
         with self._changed:

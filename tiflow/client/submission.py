@@ -21,7 +21,7 @@ from tiflow.rpc.channel import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ITEMS_PER_BLOCK, Command, Framework, JobSpec, Python, Selector
-from tiflow.spec.python import calls, pickler, running, versions
+from tiflow.spec.python import calls, pickler, running, singletons, versions
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.selectors import matches
 from tiflow.spec.validate import check_job
@@ -66,7 +66,8 @@ def python_work(
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    name, pickled, own_path = _reference(function)
+    is_complete, source = isinstance(items, Sequence), iter(items)
+    name, pickled, own_path = _reference(function, may_change=not is_complete)
     dump = pickled.dump_item if pickled else lambda item: pickler.dump_for_call(item)[0]
     by_value = pickled is not None
     blocks: list[bytes] = []
@@ -78,7 +79,6 @@ def python_work(
         return Raw(data)
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
-    is_complete, source = isinstance(items, Sequence), iter(items)
     while True:
         block: Iterable[Any] = islice(source, ITEMS_PER_BLOCK)
         data = encode_plain(block := list(block)) if is_complete else None
@@ -110,7 +110,9 @@ def _pickle_item(item: object, index: int, dump: Callable[[object], bytes]) -> b
         raise InvalidArgument(f"items[{index}] cannot be pickled: {describe(error)}") from error
 
 
-def _reference(function: str | Callable[..., Any]) -> tuple[str, calls.PickledFunction | None, list[str]]:
+def _reference(
+    function: str | Callable[..., Any], *, may_change: bool
+) -> tuple[str, calls.PickledFunction | None, list[str]]:
     """Return (name, pickle, import directories) of a function. There is no pickle if the function can be imported."""
     if isinstance(function, str):
         return function, None, [os.getcwd()]
@@ -118,10 +120,10 @@ def _reference(function: str | Callable[..., Any]) -> tuple[str, calls.PickledFu
     module_name = getattr(function, "__module__", None) or type(function).__module__
     if not calls.has_name(function):
         try:
-            pickled = calls.PickledFunction(function)
+            pickled = calls.PickledFunction(function, may_change=may_change)
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
-        pickler.warn_of_generators(pickled.used)
+        singletons.warn_of_copies(pickled.used)
         return f"{module_name}:{name}", pickled, import_path()
     return f"{module_name}:{name}", None, import_path(_root_of(module_name))
 

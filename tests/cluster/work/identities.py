@@ -4,7 +4,6 @@ import collections
 import dataclasses
 import enum
 import functools
-import mimetypes
 import multiprocessing
 import os
 import sys
@@ -15,7 +14,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor
 from dataclasses import MISSING as NO_DEFAULT
 from decimal import Decimal
 from functools import _NOT_FOUND as NOT_FOUND  # type: ignore[attr-defined]
-from mimetypes import encodings_map, suffix_map
+from mimetypes import encodings_map
 from os import environ
 from random import getrandbits, random
 from typing import Any
@@ -77,7 +76,7 @@ def sentinels() -> object:
 
 
 def imported() -> object:
-    return environ is os.environ, suffix_map is mimetypes.suffix_map, encodings_map[".own"]
+    return environ is os.environ, encodings_map[".own"]
 
 
 class Growing(dict[str, Any]):
@@ -127,9 +126,15 @@ class Counted(type):
         Counted.count += len(body["columns"])
         return super().__new__(cls, name, bases, body)
 
+    def __delattr__(cls, name: str) -> None:
+        raise AttributeError("frozen")
+
 
 class Table(metaclass=Counted):
     columns = ("a", "b")
+
+    def __init_subclass__(cls) -> None:
+        pass
 
 
 class Rule:
@@ -181,6 +186,9 @@ LOCK = threading.Lock()
 class Model:
     weight = 0
 
+    class Layer:
+        size = 0
+
 
 def remembers(seen: list[int] = []) -> list[int]:  # noqa: B006
     return seen
@@ -188,13 +196,13 @@ def remembers(seen: list[int] = []) -> list[int]:  # noqa: B006
 
 def prepare() -> None:
     with LOCK:
-        SETTINGS.rate = COUNTS["a"] = Model.weight = Model.added = 7  # type: ignore[attr-defined]
+        SETTINGS.rate = COUNTS["a"] = Model.weight = Model.added = Model.Layer.size = 7  # type: ignore[attr-defined]
         NESTED["db"]["host"] = "production"
         remembers().append(7)
 
 
 def prepared(model: Model) -> object:
-    return SETTINGS, NESTED, COUNTS, model.weight, getattr(Model, "added", None), remembers()
+    return SETTINGS, NESTED, COUNTS, model.weight, model.Layer.size, getattr(Model, "added", None), remembers()
 
 
 def new_pool(**options: Any) -> Executor:

@@ -45,11 +45,14 @@ class PickledFunction:
     """A function with its current state, and a pickler of its arguments, for `script.Loader`.
 
     The arguments refer to the objects that the function has brought, so that a call has each of them only once.
+    `may_change`: whether the user's code, such as a generator, runs between the arguments of two calls.
     Raises the errors of pickling.
     """
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], *, may_change: bool = False) -> None:
+        self._function, self._may_change = function, may_change
         self._first: pickler.Pickler | None = None
+        self._data_ids: set[int] | None = None
         if goes_by_name(function):
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
         else:
@@ -67,7 +70,15 @@ class PickledFunction:
         return self.dump_item((args, kwargs))
 
     def dump_item(self, item: object) -> bytes:
-        return pickler.dump_for_call(item, self._first)[0]
+        if self._first is None:
+            return pickler.dump_for_call(item)[0]
+        if self._data_ids is None:
+            self._data_ids = self._first.data_ids()
+        probe = pickler.Probe(item)  # referring to the function takes time for each of its objects
+        if self._data_ids.isdisjoint(probe.data_ids()):
+            return probe.pickled or pickler.dump_for_call(item, self._first)[0]
+        is_outdated = self._may_change and pickler.dump_for_call(self._function)[0] != self.pickled
+        return pickler.dump_for_call(item, None if is_outdated else self._first)[0]
 
 
 def goes_by_name(function: object) -> bool:

@@ -6,6 +6,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum
+from pickle import PicklingError
 from types import FunctionType, MemberDescriptorType
 from typing import Any, TypeAlias
 from weakref import WeakSet, WeakValueDictionary
@@ -33,12 +34,20 @@ def prepare(cls: type, args: tuple[Any, ...], state: State) -> None:
     if issubclass(cls, Enum):
         args[_BODY].clear()
         for name, member in cls.__members__.items():  # with aliases
+            _check_member(member)
             args[_BODY][name] = member._value_
             attributes.pop(name, None)
             if own := {key: value for key, value in vars(member).items() if key not in _OF_EACH_MEMBER}:
                 more[name] = own
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):
         args[_BODY]["__slots__"] = vars(cls)["__slots__"]  # needed when the class is created
+
+
+def _check_member(member: Any) -> None:
+    """A member is rebuilt from its value, so it must equal its value as an instance of the mixed-in type."""
+    if member._member_type_ is not object and member._member_type_.__eq__(member, member._value_) is not True:
+        name = f"{type(member).__qualname__}.{member._name_}"
+        raise PicklingError(f"{name} differs from its value, so it cannot be sent; define the enum in a module")
 
 
 def is_maker(make: Callable[..., Any]) -> bool:
@@ -64,12 +73,12 @@ def _without_hooks() -> Iterator[None]:
     on the whole class, and the pickles have their effects."""
     hooks = [(cls, name, vars(cls)[name]) for cls in list(_rebuilt) for name in _hooks(cls) if name in vars(cls)]
     for cls, name, _ in hooks:
-        delattr(cls, name)
+        type.__delattr__(cls, name)  # its metaclass may forbid changes
     try:
         yield
     finally:
         for cls, name, hook in hooks:
-            setattr(cls, name, hook)
+            type.__setattr__(cls, name, hook)
 
 
 def _hooks(cls: type) -> tuple[str, ...]:
@@ -88,7 +97,7 @@ def reset(cls: type, state: State) -> None:
     for name, value in list(vars(cls).items()):
         is_automatic = name.startswith("__") and not _is_of_script(value)
         if not (name in attributes or is_automatic or isinstance(value, MemberDescriptorType)):
-            delattr(cls, name)
+            type.__delattr__(cls, name)
 
 
 def _is_of_script(value: object) -> bool:

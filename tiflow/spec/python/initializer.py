@@ -20,7 +20,8 @@ _COMPARED_BY_IDENTITY = (*script.DEFINED, ModuleType, *reducers.LOCAL)
 
 def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
     main = vars(sys.modules["__main__"])
-    classes = [value for value in main.values() if isinstance(value, type) and _is_of_script(value)]
+    classes = _classes(main)
+    classes += [inner for cls in classes for inner in _classes(vars(cls))]
     before, attributes = _snapshot(main), [_snapshot(vars(cls)) for cls in classes]
     function(*args)
     script.keep(
@@ -31,6 +32,10 @@ def initialize(function: Callable[..., object], args: tuple[Any, ...]) -> None:
             for name, value in _changed(vars(cls), old).items()
         },
     )
+
+
+def _classes(variables: Mapping[str, Any]) -> list[type]:
+    return [value for value in variables.values() if isinstance(value, type) and _is_of_script(value)]
 
 
 def _is_of_script(definition: script.Definition) -> bool:

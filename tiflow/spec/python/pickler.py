@@ -3,9 +3,7 @@
 import io
 import os
 import pickle
-import random
 import sys
-import warnings
 import zlib
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
@@ -14,7 +12,7 @@ from functools import lru_cache
 from importlib import import_module
 from itertools import chain
 from multiprocessing.reduction import ForkingPickler
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, ClassVar
 
 import cloudpickle
@@ -29,6 +27,7 @@ DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for 
 
 #: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
 _LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
+_CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, "cloudpickle.cloudpickle"})
 _DASK_SHUFFLE = (
@@ -53,16 +52,19 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._classes: list[type] = []  #: all that were pickled, also by name
         self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
         self._has_sent_globals = False
-        self._imported: dict[str, singletons.Imported] = {}
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
 
     def continue_from(self, first: "Pickler") -> None:
         """Refer to the objects that `first` has pickled, instead of copying them."""
         self.memo, self.globals_ref, self._globals = first.memo, dict(first.globals_ref), first._globals
         self._owners, self._names, self.used = [*first._owners], {*first._names}, {**first.used}
-        self._has_sent_globals, self._imported = first._has_sent_globals, {**first._imported}
+        self._has_sent_globals = first._has_sent_globals
         if _SUBCLASSES not in first._names:
             self._classes = [*first._classes]
+
+    def data_ids(self) -> set[int]:
+        """Return the ids of the pickled objects that a program can change, or tell from equal ones."""
+        return {key for key, (_, obj) in self.memo.copy().items() if not _is_constant(type(obj))}
 
     def dump_for_call(self, value: object) -> None:
         """Pickle a value, and then what its code can find without naming it, for `script.Loader`."""
@@ -107,15 +109,13 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if is_of_script and reduced is not NotImplemented:
             named = reduced[2][1]["__globals__"]
             self.used.update(named)
-            for name, value in named.items():
-                if module := singletons.module_of(name, value):
-                    named[name] = self._imported.setdefault(name, singletons.Imported(module, name, value))
+            singletons.refer_to_process(named)
             self._names |= _special_names(function.__code__)
         return self._reduce_definition(function, owner, reduced)
 
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
-        if type(reduced) is not tuple or len(reduced) != 6:
-            return reduced  # pickled by name
+        if not _is_by_value(reduced):
+            return reduced
         self._owners.append(owner)
         name = definition.__qualname__
         return script.reduce_definition(definition, name if self._main.get(name) is definition else "", reduced)
@@ -125,10 +125,34 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return any(obj is value for owner in self._owners for value in owner.values())
 
 
+def _is_constant(kind: type) -> bool:
+    return kind in _CONSTANT or issubclass(kind, type) or kind.__module__.startswith("numpy.dtype")
+
+
 @lru_cache(maxsize=1_024)
 def _special_names(code: CodeType) -> frozenset[str]:
     inner = (_special_names(const) for const in code.co_consts if isinstance(const, CodeType))
     return (_LOOK_UP | {_SUBCLASSES}).intersection((*code.co_names, *code.co_consts)).union(*inner)
+
+
+class Probe(Pickler):
+    """Pickles a value up to the functions and classes that are sent by value. If it has any, `pickled` is None."""
+
+    def __init__(self, value: object) -> None:
+        super().__init__(file := io.BytesIO())
+        self._is_whole = True
+        self.dump(value)
+        self.pickled = file.getvalue() if self._is_whole else None
+
+    def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
+        if not _is_by_value(reduced):
+            return reduced
+        self._is_whole = False
+        return int, ()
+
+
+def _is_by_value(reduced: Any) -> bool:
+    return type(reduced) is tuple and len(reduced) == 6
 
 
 class BoundedPickler(Pickler):
@@ -174,20 +198,6 @@ def dump_for_call(value: object, first: Pickler | None = None) -> tuple[bytes, P
         return file.getvalue(), pickler
 
 
-def warn_of_generators(used: Mapping[str, Any]) -> None:
-    """Warn if a function uses a generator of random numbers in a global of the script."""
-    for name, value in used.items():
-        kind = type(value)
-        is_numpy = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith("numpy.")
-        if (is_numpy or kind is random.Random) and not singletons.reduce(value):
-            warnings.warn(
-                f"each call gets a copy of the global {name}, so all calls draw the same random numbers; create the "
-                "generator in the function or in an initializer, or pass a seed",
-                RuntimeWarning,
-                stacklevel=1,
-            )
-
-
 def describe_problem_globals(value: object) -> list[str]:
     """Describe the globals of the script that prevent `value` from being sent: unpicklable or large ones."""
     pickler = Pickler(io.BytesIO())
@@ -200,10 +210,10 @@ def describe_problem_globals(value: object) -> list[str]:
         try:
             size = len(dumps(used))
         except Exception:  # noqa: BLE001  whatever a __reduce__ raises
-            found.append(f"the global {name} of the script cannot be pickled")
+            found.append(f"the global {name} of the script cannot be pickled{singletons.advice(name, used)}")
         else:
             if size > DEFINITIONS_BYTES_MAX:
-                found.append(f"the global {name} of the script has {size} bytes")
+                found.append(f"the global {name} of the script has {size} bytes{singletons.advice(name, used)}")
     return found
 
 

@@ -91,7 +91,8 @@ def _new_type(obj: Any) -> Any:
 
 
 def _parameter(obj: Any) -> Any:
-    return once(obj, type(obj), obj.__name__) if obj.__module__ in MAIN_NAMES else obj.__reduce__()
+    is_local = obj.__module__ in (*MAIN_NAMES, "typing")  # those of `class A[*Ts]` belong to typing
+    return once(obj, type(obj), obj.__name__) if is_local else obj.__reduce__()
 
 
 def _type_alias(obj: Any) -> Any:

@@ -1,16 +1,20 @@
 """Reduces the objects of which a process must have only one.
 
 A copy of a sentinel such as `dataclasses.MISSING` fails each comparison with `is`. A copy of the generator behind
-`random.random` draws the same numbers in each call. A copy of what `from module import name` has imported does not
-see what the functions of that module do to it.
+`random.random` draws the same numbers in each call.
+
+Other objects that a script has imported are copied, with the changes that it has made to them. Where that is likely
+to give wrong results, the client warns.
 """
 
-import pickle
+import logging
+import random
 import sys
-from contextlib import suppress
+import warnings
+from collections.abc import Mapping
 from functools import lru_cache
 from importlib import import_module
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from tiflow.spec.python.reducers import MAIN_NAMES, Reduced
@@ -19,17 +23,15 @@ from tiflow.spec.python.reducers import MAIN_NAMES, Reduced
 _GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
 #: variables that describe the process, so that those of the client are wrong
 _OF_PROCESS = {"environ": "os", "environb": "os", "path": "sys", "modules": "sys"}
-_WITHOUT_IDENTITY = (int, float, str, bytes, type(None), type, FunctionType, BuiltinFunctionType, ModuleType)
-
-#: by module and name, the last pickle of the client's object, and whether the module's was equal at its first use
-_compared: dict[tuple[str, str], tuple[bytes, bool]] = {}
 
 
 def reduce(obj: object) -> Reduced | None:
-    """Reduce an object to its name, if it is a default generator, or has no state and is in its class's module."""
+    """Reduce an object to its name, if it is a default generator, or a sentinel in the module of its class."""
     kind: type = type(obj)
     found = _instances(kind).get(id(obj))
-    return (_import, found[1:]) if found and found[0] is obj else None
+    if found is None or (kind.__name__ not in _GENERATORS and object.__getstate__(obj) is not None):
+        return None
+    return _import, found[1:]
 
 
 @lru_cache(maxsize=1_024)
@@ -37,12 +39,12 @@ def _instances(kind: type) -> dict[int, tuple[object, str, str]]:
     module, name = _GENERATORS.get(kind.__name__, ("", ""))
     if type(generator := _variables(module).get(name)) is kind:
         return {id(generator): (generator, module, name)}
-    if kind.__module__ in MAIN_NAMES or not _is_plain(kind):
+    if kind.__module__ in MAIN_NAMES or not _is_plain(kind) or not all(name.startswith("_") for name in dir(kind)):
         return {}
     return {
         id(value): (value, kind.__module__, name)
         for name, value in _variables(kind.__module__).copy().items()
-        if type(value) is kind and object.__getstate__(value) is None
+        if type(value) is kind
     }
 
 
@@ -64,39 +66,60 @@ def _find(obj: object) -> tuple[str, str] | None:
     return next(found, None)
 
 
-def module_of(name: str, value: object) -> str:
-    """Return the module from which the script has imported a global; "" if it is its own."""
-    return "" if issubclass(type(value), _WITHOUT_IDENTITY) else _module_of(name, id(value))
+def refer_to_process(named: dict[str, Any]) -> None:
+    """Replace globals such as that of `from os import environ` by references to those of the worker process."""
+    for name in named.keys() & _OF_PROCESS.keys():
+        if named[name] is _variables(_OF_PROCESS[name]).get(name):
+            named[name] = _Reference((_OF_PROCESS[name], name))
+
+
+class _Reference(tuple[str, str]):
+    def __reduce__(self) -> Reduced:
+        return _import, tuple(self)
+
+
+def warn_of_copies(used: Mapping[str, Any], *, has_initializer: bool = False) -> None:
+    """Warn of the globals of a function of which a copy is likely to give wrong results."""
+    for name, value in used.items():
+        kind, problem = type(value), ""
+        is_numpy = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith("numpy.")
+        if is_numpy or kind is random.Random:
+            if not (has_initializer or reduce(value)):  # an initializer may seed it
+                problem = "so all calls draw the same random numbers; create the generator in the function"
+        elif (
+            _has_identity(kind) and not reduce(value) and _functions_use(module := _module_of(name, id(value)), name)
+        ):
+            problem = f"but the functions of {module} use their own{advice(name, value)}"
+        if problem:
+            warnings.warn(f"each call gets a copy of the global {name}, {problem}", RuntimeWarning, stacklevel=1)
+
+
+def advice(name: str, value: object) -> str:
+    """Return how to avoid the copy of a global that the script has imported; "" if it is its own."""
+    module = _module_of(name, id(value))
+    return module and f"; to use that of the worker process, write `import {module}` and `{module}.{name}`"
+
+
+@lru_cache(maxsize=1_024)
+def _has_identity(kind: type) -> bool:
+    return issubclass(kind, dict | list | set) or (_is_plain(kind) and not issubclass(kind, logging.Logger))
 
 
 @lru_cache(maxsize=1_024)
 def _module_of(name: str, identity: int) -> str:
-    modules = (one for one in (_OF_PROCESS.get(name, ""), *sys.modules) if one not in (*MAIN_NAMES, "builtins"))
+    modules = (one for one in (*sys.modules,) if one not in (*MAIN_NAMES, "builtins", _OF_PROCESS.get(name)))
     return next((module for module in modules if id(_variables(module).get(name)) == identity), "")
 
 
-class Imported:
-    """A global that the script has imported. A call gets the object of the module, unless the client has changed its
-    own: then it gets a copy with these changes."""
-
-    def __init__(self, module: str, name: str, value: object) -> None:
-        self._module, self._name, self._value = module, name, value
-
-    def __reduce__(self) -> Reduced:
-        if _OF_PROCESS.get(self._name) == self._module:
-            return _import, (self._module, self._name)
-        return _original_or, (self._module, self._name, self._value)
-
-
-def _original_or(module: str, name: str, copy: Any) -> Any:
-    with suppress(Exception):  # the module is missing here, or only cloudpickle can pickle the object
-        original, state = _import(module, name), pickle.dumps(copy)
-        if _compared.get((module, name), (b"",))[0] != state:
-            # a copy of both, because loading changes which equal strings are the same object
-            _compared[module, name] = state, pickle.dumps(pickle.loads(pickle.dumps(original))) == state
-        if _compared[module, name][1]:
-            return original
-    return copy
+@lru_cache(maxsize=1_024)
+def _functions_use(module: str, name: str) -> bool:
+    """Whether a function or method of a module names one of its globals."""
+    variables = _variables(module)
+    values = list(variables.values())
+    values += [one for cls in values if issubclass(type(cls), type) for one in vars(cls).values()]
+    return any(
+        type(one) is FunctionType and one.__globals__ is variables and name in one.__code__.co_names for one in values
+    )
 
 
 def _variables(module: str) -> dict[str, Any]:
