@@ -10,10 +10,12 @@ to give wrong results, the client warns.
 import logging
 import random
 import sys
+import traceback
 import warnings
 from collections.abc import Mapping
 from functools import lru_cache
 from importlib import import_module
+from itertools import takewhile
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -81,7 +83,8 @@ class _Reference(tuple[str, str]):
 def warn_of_copies(used: Mapping[str, Any], *, has_initializer: bool = False) -> None:
     """Warn of the globals of a function of which a copy is likely to give wrong results."""
     for name, value in used.items():
-        kind, problem = type(value), ""
+        kind: type = type(value)
+        problem = ""
         is_numpy = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith("numpy.")
         if is_numpy or kind is random.Random:
             if not (has_initializer or reduce(value)):  # an initializer may seed it
@@ -91,7 +94,14 @@ def warn_of_copies(used: Mapping[str, Any], *, has_initializer: bool = False) ->
         ):
             problem = f"but the functions of {module} use their own{advice(name, value)}"
         if problem:
-            warnings.warn(f"each call gets a copy of the global {name}, {problem}", RuntimeWarning, stacklevel=1)
+            message = f"each call gets a copy of the global {name}, {problem}"
+            warnings.warn(message, RuntimeWarning, stacklevel=_own_frames() + 1)
+
+
+def _own_frames() -> int:
+    """Count the frames of tiflow between the caller and the user's code."""
+    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    return sum(1 for _ in takewhile(lambda name: name.startswith("tiflow."), names))
 
 
 def advice(name: str, value: object) -> str:
