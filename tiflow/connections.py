@@ -5,9 +5,9 @@ import os
 import resource
 import socket
 import struct
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Final
 
 import structlog
 from msgspec import Struct
@@ -21,6 +21,8 @@ KEPT_PER_HOST: Final = 16  #: connections of each host that `shed` never closes
 SHED_INTERVAL_S: Final = 1.0
 ACCEPT_PAUSE_S: Final = 0.1
 _BYTES_RECEIVED: Final = struct.Struct("128xQ")  #: tcpi_bytes_received of Linux's struct tcp_info
+_TCP_MD5SIG: Final = 14
+_MD5_KEY: Final = struct.Struct("128s2xH4x80s")  #: address, length of the key, and key in Linux's struct tcp_md5sig
 
 log = structlog.get_logger()
 
@@ -30,6 +32,14 @@ class Budget(Struct, frozen=True):
 
     grpc: int
     http: int
+
+
+class Peer(Struct, frozen=True, order=True):
+    """An incoming connection that gRPC owns."""
+
+    descriptor: int
+    host: str
+    port: int
 
 
 def raise_file_limit() -> Budget:
@@ -102,26 +112,64 @@ async def shed(port: int, connections_max: int) -> None:
 
 
 def _shed(port: int, kept: int) -> None:
-    descriptors = os.listdir("/proc/self/fd")
-    if len(descriptors) <= kept:
+    if len(os.listdir("/proc/self/fd")) <= kept:
         return
-    hosts: dict[str, list[tuple[int, int, Any]]] = {}
-    for descriptor in map(int, descriptors):
-        with suppress(OSError), _borrowed(descriptor) as found:  # OSError: not a TCP connection
-            info = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
-            if found.getsockname()[1] == port:
-                peer = found.getpeername()
-                (received,) = _BYTES_RECEIVED.unpack(info.ljust(_BYTES_RECEIVED.size))
-                hosts.setdefault(peer[0], []).append((received, descriptor, peer))
+    hosts: dict[str, list[tuple[int, Peer]]] = {}
+    for peer, received in find(port)[1].items():
+        hosts.setdefault(peer.host, []).append((received, peer))
     ranked = sorted(pair for of_host in hosts.values() for pair in enumerate(sorted(of_host, reverse=True)))
-    for rank, (_, descriptor, peer) in ranked[kept:]:
-        # check a duplicate, because gRPC may close and reuse the descriptor at any time
-        with suppress(OSError), _borrowed(descriptor) as found, socket.socket(fileno=os.dup(found.fileno())) as copy:
-            if rank >= KEPT_PER_HOST and copy.getpeername() == peer:
-                disconnect(copy)
+    disconnect_all(peer for rank, (_, peer) in ranked[kept:] if rank >= KEPT_PER_HOST)
     if len(ranked) > kept:
         remedy = "raise the hard limit of open files to twice the number of executors and clients, plus 200"
         log.warning("connections_shed", throttle="shed", connections=len(ranked), limit=kept, remedy=remedy)
+
+
+def find(port: int, skipped: Collection[int] = ()) -> tuple[list[int], dict[Peer, int]]:
+    """Return the descriptors that listen on a port, and its connections with the bytes that they have received."""
+    listeners, peers = [], {}
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor in skipped:
+            continue
+        with suppress(OSError), _borrowed(descriptor) as found:  # OSError: not a TCP connection
+            info = found.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+            if found.getsockname()[1] != port:
+                continue
+            if found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                listeners.append(descriptor)
+            else:
+                (peers[_peer(descriptor, found)],) = _BYTES_RECEIVED.unpack(info.ljust(_BYTES_RECEIVED.size, b"\0"))
+    return listeners, peers
+
+
+def disconnect_all(peers: Iterable[Peer]) -> None:
+    for peer in peers:
+        # check a duplicate, because gRPC may close and reuse the descriptor at any time
+        with (
+            suppress(OSError),
+            _borrowed(peer.descriptor) as found,
+            socket.socket(fileno=os.dup(found.fileno())) as copy,
+        ):
+            if _peer(peer.descriptor, copy) == peer:
+                disconnect(copy)
+
+
+def set_blocked(listeners: Iterable[int], host: str, *, is_blocked: bool) -> None:
+    """Let the kernel ignore new connections of a host, by demanding signatures with a random key (RFC 2385).
+    gRPC has no hook between accepting and reading, and a packet filter would need privileges."""
+    key = os.urandom(16) if is_blocked else b""
+    for descriptor in listeners:
+        with suppress(OSError), _borrowed(descriptor) as listener:  # OSError: another family, or no such option
+            if listener.family == socket.AF_INET:
+                address = struct.pack("H2x4s", socket.AF_INET, socket.inet_aton(host))
+            else:
+                packed = socket.inet_pton(socket.AF_INET6, host if ":" in host else f"::ffff:{host}")
+                address = struct.pack("H6x16s", socket.AF_INET6, packed)
+            listener.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG, _MD5_KEY.pack(address, len(key), key))
+
+
+def _peer(descriptor: int, connection: socket.socket) -> Peer:
+    host, port, *_ = connection.getpeername()
+    return Peer(descriptor, host.removeprefix("::ffff:"), port)
 
 
 @contextmanager

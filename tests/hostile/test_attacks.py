@@ -18,7 +18,7 @@ from tests.cluster.harness import eventually
 from tests.hostile.probe import HARD_FILES
 from tests.hostile.target import TIMEOUT_S, Target
 from tiflow.raft import raft_pb2
-from tiflow.rpc import api
+from tiflow.rpc import api, guest
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tls import open_channel
 from tiflow.spec.items import items_encode
@@ -135,6 +135,45 @@ def test_a_flood_of_refused_callers_affects_no_other_caller(target: Target):
     for _ in range(300):
         hello = raft_pb2.Hello(protocol=1, name=uuid4().hex + "A" * 60_000)
         assert target.send(f"{RAFT}/Stream", raft_pb2.Batch(hello=hello).SerializeToString()) != "accepted"
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
+
+
+@pytest.mark.parametrize(
+    ("server", "host", "makes_calls"), [("leader", "127.0.0.3", True), ("e1", "127.0.0.4", False)]
+)
+def test_a_host_that_floods_a_port_without_credentials_is_blocked(
+    target: Target, tmp_path, server, host, makes_calls
+):
+    cluster, pem = target.cluster, tmp_path / "guest.pem"
+    with cluster.client() as client:
+        address = client.executors()[0].address if server == "e1" else cluster.addresses[target.leader]
+    pem.write_bytes(guest.CERTIFICATE + guest.key())
+    context = ssl.create_default_context(cafile=cluster.tls.ca_path)
+    context.check_hostname = False
+    context.load_cert_chain(pem)
+    context.set_alpn_protocols(["h2"])
+    fields = {":method": "POST", ":scheme": "https", ":path": api.path(api.GetCaller), ":authority": "a"}
+    fields |= {"content-type": "application/grpc", "te": "trailers"}
+    headers = "".join(f"\0{chr(len(key))}{key}{chr(len(value))}{value}" for key, value in fields.items()).encode()
+    flood = b"".join(frame(1, 4, n, headers) if makes_calls else frame(99, 0, 0, headers) for n in range(1, 2_000, 2))
+
+    def is_blocked() -> bool:
+        with socket.socket() as plain:
+            plain.bind((host, 0))
+            plain.settimeout(0.3)
+            if plain.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))):
+                return True
+            plain.settimeout(TIMEOUT_S)
+            with suppress(ConnectionError, ssl.SSLError):
+                connection = context.wrap_socket(plain)
+                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(4, 1, 0) + flood)
+                read_to_end(connection)
+        return False
+
+    eventually(is_blocked)
 
 
 def https(target: Target) -> ssl.SSLSocket:

@@ -6,10 +6,11 @@ from contextlib import asynccontextmanager
 from operator import attrgetter
 from typing import Any
 
-from tiflow.errors import PermissionDenied, Unauthenticated, Unavailable
+from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.callers import Connections, Uploads
 from tiflow.rpc.executor_reads import EXPECTED_UID, TICKET
+from tiflow.rpc.floods import Floods
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, USER, VIEWER, Principal
 from tiflow.security.signed import Ticket, read_ticket
@@ -23,6 +24,7 @@ class Gate:
 
     def __init__(self, uid: str, key: bytes, connections: Connections, *, is_insecure: bool) -> None:
         self.key = key
+        self.floods = Floods()
         self._uid = uid.encode()
         self._connections = connections
         self._is_insecure = is_insecure
@@ -45,13 +47,16 @@ class Gate:
     @asynccontextmanager
     async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
         """Guard a call; see `GuardedServer`. A stream that follows output ends with its ticket."""
-        metadata = dict(context.invocation_metadata() or ())
-        if metadata.get(EXPECTED_UID, self._uid) != self._uid:
-            raise Unavailable("the address leads to another executor; check advertise-addr")
-        if self._is_trusted(context, metadata):
+        try:
+            ticket = self._identify(context)
+        except TiflowError:
+            self.floods.refuse(context.peer())
+            raise
+        self.floods.accept(context.peer())
+        if ticket is None:
             yield None
             return
-        ticket, request = await self._check(method, context, metadata.get(TICKET, b""))
+        request = await self._read(method, context, ticket)
         if not getattr(request, "follow", False):
             yield request
             return
@@ -65,6 +70,19 @@ class Gate:
         finally:
             del self._following[scope]
 
+    def _identify(self, context: Any) -> Ticket | None:
+        """Return the ticket of a caller; None if it needs none."""
+        metadata = dict(context.invocation_metadata() or ())
+        if metadata.get(EXPECTED_UID, self._uid) != self._uid:
+            raise Unavailable("the address leads to another executor; check advertise-addr")
+        if self._is_trusted(context, metadata):
+            return None
+        if (ticket := read_ticket(self.key, metadata.get(TICKET, b""))) is None:
+            raise Unauthenticated("an executor serves only masters, and callers with a ticket; upgrade the client")
+        if not self._is_valid(ticket):
+            raise Unauthenticated(_ENDED)
+        return ticket
+
     def _is_trusted(self, context: Any, metadata: dict[str, Any]) -> bool:
         if self._is_insecure:
             return True
@@ -76,19 +94,15 @@ class Gate:
         # during an upgrade, as before it
         return not self._connections.uses_tls or (connected is not None and connected.kind in (UNVERIFIED, EXECUTOR))
 
-    async def _check(self, method: str, context: Any, signed: bytes) -> tuple[Ticket, Any]:
-        """Return the ticket and the request."""
-        if (ticket := read_ticket(self.key, signed)) is None:
-            raise Unauthenticated("an executor serves only masters, and callers with a ticket; upgrade the client")
-        if not self._is_valid(ticket):
-            raise Unauthenticated(_ENDED)
+    async def _read(self, method: str, context: Any, ticket: Ticket) -> Any:
+        """Return the request, if the ticket allows it."""
         right = rights.check(_MEMBER if ticket.member else _READER, method)
         request = await self._uploads[bool(ticket.member)].read(context)
         if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
             raise PermissionDenied(f"{method}: the ticket is for another job")
         if type(request) is pb.DeliverRequest and (request.sender, request.attempt) != ticket.member:
             raise PermissionDenied(f"{method}: the ticket is for another sender")
-        return ticket, request
+        return request
 
     def _is_valid(self, ticket: Ticket) -> bool:
         return ticket.expires_at_ms > self._leader_ms and ticket.revoked_revision >= self._access.revoked_revision

@@ -402,7 +402,8 @@ async def _served(
         runner.read_items,
     )
     add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
-    if not add_port(server, config.addr, tls):
+    server.add_generic_rpc_handlers((gate.floods,))
+    if not (port := add_port(server, config.addr, tls)):
         raise FailedPrecondition(
             f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use another"
             " address (--addr)"
@@ -410,9 +411,11 @@ async def _served(
     if config.security.insecure:
         log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
     await server.start()
+    blocking = asyncio.create_task(gate.floods.run(port))
     try:
         yield
     finally:
+        blocking.cancel()
         await server.stop(grace=0.2)
 
 

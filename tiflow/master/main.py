@@ -398,6 +398,7 @@ class _Master:
         relay = Relay(self.config.name, self.raft, self.channels)
         sessions = SessionServer(self.service, relay, gate, self.monitoring.grpc)
         guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
+        server.add_generic_rpc_handlers((gate.floods,))
         return server
 
     @contextlib.asynccontextmanager
@@ -407,10 +408,11 @@ class _Master:
         self.identity.save_for_clients()
         await server.start()
         shedding = asyncio.create_task(connections.shed(port, self.budget.grpc))
+        blocking = asyncio.create_task(self.gate.floods.run(port))
         try:
             yield
         finally:
-            await _cancel(shedding)
+            await _cancel(shedding, blocking)
             await server.stop(STOP_GRACE_S / 4)
             self.identity.remove_for_clients()
             await self.channels.close()

@@ -53,6 +53,9 @@ OPTIONS = (
 #: options of all servers; by default, they close connections on which clients ping as above
 SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # a second process on the port must fail, not share it
+    # After this many new calls (default: 32), gRPC continues in its thread pool, where a flood starves the other
+    # connections. Without that, connections take turns after each read.
+    ("grpc.http2.max_requests_per_read", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
 )

@@ -1,5 +1,6 @@
 """The gate of a master's gRPC port: each call gets a `Caller` here."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from math import inf
@@ -7,10 +8,11 @@ from typing import Any
 
 from msgspec import msgpack
 
-from tiflow.errors import PermissionDenied, Unauthenticated
+from tiflow.errors import PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.access.audit import Audit
 from tiflow.master.access.authentication import Authenticator
 from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, USER, Connections, host_of, printable
+from tiflow.rpc.floods import Floods
 from tiflow.rpc.tls import Tls
 from tiflow.security import rights, tokens
 from tiflow.security.principal import MASTER, STRANGER, TASK, UNVERIFIED, Caller, Principal
@@ -34,15 +36,19 @@ class Gate:
         self.connections = connections
         self.authenticator = authenticator
         self.audit = audit
+        self.floods = Floods()
         self._tls = tls
         self._hosts = {address.rpartition(":")[0].strip("[]") for address in masters}
 
     async def caller(self, method: str, context: Any) -> Caller:
         """Return the caller, or the one for which a follower calls. Raises TiflowError."""
-        metadata, peer = dict(context.invocation_metadata() or ()), host_of(context.peer())
+        metadata, connection = dict(context.invocation_metadata() or ()), context.peer()
+        peer = host_of(connection)
         principal, forwarded = self.authenticator.known(metadata.get(AUTHORIZATION, "")), ""
         if principal is None:
+            self.floods.begin(connection)
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
+        self.floods.accept(connection)
         left_s = context.time_remaining()
         return Caller(principal, peer, inf if left_s is None else max(0.0, left_s - REASON_S), forwarded)
 
@@ -69,7 +75,12 @@ class Gate:
                 elif name:  # from a master of an older release
                     principal = Principal(UNVERIFIED, name)
                 self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
-        except (Unauthenticated, PermissionDenied) as error:
+        except asyncio.CancelledError:
+            self.floods.refuse(context.peer())  # or a caller could stay undecided by hanging up
+            raise
+        except (Unauthenticated, PermissionDenied, Throttled) as error:
+            if not forwarded:
+                self.floods.refuse(context.peer())
             self.audit.record(connected or STRANGER, peer, method, error.code)
             raise
         return principal, peer, forwarded
