@@ -126,6 +126,7 @@ def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Ta
 
     target.check_steps(lambda: target.send(SESSION, labels), "at most 5000 fields")
     target.check_steps(lambda: target.send(SESSION, held), "held: must have")
+    target.check_steps(lambda: target.send(SESSION, kept), "kept: must have")
     target.check_steps(session, "accepted")
     target.check_steps(lambda: target.send(f"{RAFT}/Stream", batch), "must be a Hello")
     eventually(lambda: "executor_message_ignored" in target.cluster.log(target.leader))

@@ -41,6 +41,7 @@ UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a fai
 GOODBYE_S_MAX = 0.5
 HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
 KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
+KEPT_MAX = 50_000  #: jobs in such a message, as in `master.session_input`
 FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
 BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
 STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
@@ -430,6 +431,8 @@ class Session:
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
                 kept = await asyncio.to_thread(self._runner.kept_jobs)
+                if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
+                    kept = Random().sample(kept, KEPT_MAX)
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
             outbox = self._agent.outbox
             # also before the end of a member is reported: the leader ignores later reports

@@ -21,6 +21,7 @@ MESSAGE_BYTES_MAX = 3 << 20  #: executors send batches of about 1 MiB
 FIELDS_MAX = 5_000
 EVENTS_MAX = 512  #: per batch, as in `exec.outbox`
 HELD_MAX = 50_000  #: placements of an executor
+KEPT_MAX = 50_000  #: jobs in a `Kept` message, as in `exec.session`
 
 _VARINT, _FIXED_64, _LENGTH, _FIXED_32 = 0, 1, 2, 5  # the wire types of protobuf
 
@@ -75,6 +76,8 @@ def parse(data: bytes) -> pb.ExecutorMessage:
             Length(0, HELD_MAX).check("held", message.hello.held)
         case "held":
             Length(0, HELD_MAX).check("held", message.held.placements)
+        case "kept":
+            Length(0, KEPT_MAX).check("kept", message.kept.job_uids)
     return message
 
 
