@@ -2,14 +2,14 @@
 
 A failure may be caused by the executor or by one of its tasks. If the task also crashes other executors, it is the
 cause. So a crash does not count if the executor ran a suspect task (see `lost_tasks`), unless the task was lost only
-there although there are other executors. Tasks that cannot start do not count, unless other tasks of their jobs have
-succeeded.
+there although there are other executors. Tasks that cannot start count only if other tasks of their groups have
+succeeded. A submitter can cause that on purpose, so one project among several cannot prolong the exclusion.
 """
 
 from msgspec.structs import replace
 
 from tiflow.sched.draft import Draft
-from tiflow.sched.model import Executor, Failures
+from tiflow.sched.model import FAILED_STARTS_FORMAT, Executor, Failures, Group
 
 
 def record_crash(draft: Draft, executor: Executor, reason: str) -> None:
@@ -21,16 +21,25 @@ def record_crash(draft: Draft, executor: Executor, reason: str) -> None:
         _fail(draft, executor, reason, _failures(draft, executor).count + 1)
 
 
-def record_failed_start(draft: Draft, executor: Executor, uid: int, error: str) -> None:
-    """Note that no process could be started for a task of a job; count a failure if this happens to several jobs."""
+def record_failed_start(draft: Draft, executor: Executor, group: Group, error: str) -> None:
+    """Note that no process could be started for a task; count a failure if this happens to several jobs."""
+    is_strict, job = draft.state.format >= FAILED_STARTS_FORMAT, draft.job(group.uid)
+    if is_strict and not group.succeeded and job and any(one.name != group.name for one in draft.groups_of(job)):
+        return  # the successes of other groups say nothing about this program
     failures, limits = _failures(draft, executor), draft.state.limits
-    jobs = tuple(dict.fromkeys((*failures.jobs, uid)))[-limits.unstarted_jobs_max :]
+    jobs = tuple(dict.fromkeys((*failures.jobs, group.uid)))[-limits.unstarted_jobs_max :]
     fewest = limits.unstarted_jobs
     if sum(_has_successes(draft, job) for job in jobs) < fewest:
         draft.failures[executor.name] = replace(failures, at_ms=draft.state.now_ms, jobs=jobs)
         return
     reason = f"tasks of {fewest} jobs could not start on it, and others of them succeeded elsewhere: {error}"
-    _fail(draft, executor, reason, max(failures.count, limits.failures_free) + 1)
+    projects = {job.spec.project for uid in jobs if _has_successes(draft, uid) and (job := draft.job(uid))}
+    if is_strict and len(projects) == 1 and draft.state.projects.keys() - projects:
+        until_ms = max(failures.excluded_until_ms, draft.state.now_ms + limits.excluded_ms)
+        reason, count = reason[: limits.error_chars_max], max(failures.count, 1)
+        draft.failures[executor.name] = Failures(executor.name, count, reason, draft.state.now_ms, until_ms)
+    else:
+        _fail(draft, executor, reason, max(failures.count, limits.failures_free) + 1)
 
 
 def record_success(draft: Draft, executor: Executor) -> None:

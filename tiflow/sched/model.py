@@ -35,6 +35,7 @@ SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 SCHEDULE_KEEP_MAX = 100  #: number of ended runs that a schedule keeps
 #: from this format on, an archived job is complete, keeps its id, and can return to the state
 WHOLE_ARCHIVE_FORMAT = 4
+FAILED_STARTS_FORMAT = 5  #: from this format on, failed starts are judged by group and by project
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
 
 

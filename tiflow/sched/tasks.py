@@ -445,7 +445,7 @@ def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> 
         draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
     error = event.error or f"exit code {event.exit_code}"
     if event.exit_code == NOT_STARTED:
-        record_failed_start(draft, draft.state.executors[placement.executor], placement.uid, error)
+        record_failed_start(draft, draft.state.executors[placement.executor], group, error)
     if again:
         _add_steps(draft, placement, again, "failed", error, again=True)
         wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.sched.support import Cluster
+from tests.unit.sched.support import POLICY, Cluster
 from tiflow.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -12,14 +12,19 @@ from tiflow.errors import (
 from tiflow.sched.admission import LIMITS, admit
 from tiflow.sched.commands import (
     ExpireExecutor,
+    Place,
+    PlaceTasks,
     RegisterExecutor,
+    SetFormat,
+    SetProject,
+    SubmitJob,
 )
 from tiflow.sched.explain import explain
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import APART_MS, JobState, TaskState
+from tiflow.sched.model import APART_MS, FAILED_STARTS_FORMAT, JobState, TaskState
 from tiflow.sched.state import State
 from tiflow.sched.views import results
-from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED
+from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, JobSpec
 
 
 @pytest.fixture
@@ -241,6 +246,39 @@ def test_an_executor_on_which_no_task_can_start_is_excluded_if_they_start_elsewh
     assert not cluster.state.excluded_ms(good, cluster.now_ms)
     cluster.event(placement, "succeeded")
     assert not cluster.state.excluded_ms(bad, cluster.now_ms), "a task has succeeded"
+
+
+def test_a_group_that_can_start_nowhere_excludes_no_executor(cluster):
+    cluster.apply(SetFormat(FAILED_STARTS_FORMAT))
+    executor = cluster.register(slots=9)
+    groups = tuple(GroupSpec(name, Command((name,)), retry=POLICY) for name in ("true", "g"))
+    jobs = [cluster.apply(SubmitJob(JobSpec(id, groups), id, cluster.now_ms)) for id in "abc"]
+    for job in jobs:
+        place = Place(job.uid, "true", 0, 1, 1, executor.uid, executor.incarnation)
+        cluster.event(cluster.apply(PlaceTasks((place,)))[0], "succeeded")
+
+    for job in jobs:
+        cluster.event(cluster.place(job, executor, 0, 1), "failed", error="no", exit_code=NOT_STARTED)
+
+    assert not cluster.state.excluded_ms(executor, cluster.now_ms)
+
+
+@pytest.mark.parametrize(
+    ("defined", "projects", "excluded_ms"), [("ab", "aaa", 10_000), ("ab", "aab", 80_000), ("a", "aaa", 80_000)]
+)
+def test_one_project_among_several_cannot_prolong_an_exclusion(cluster, defined, projects, excluded_ms):
+    cluster.apply(SetFormat(FAILED_STARTS_FORMAT))
+    good, bad = cluster.register("good", slots=9), cluster.register("bad", slots=9)
+    group = GroupSpec("g", Command(("true",)), count=2, retry=POLICY)
+    for name in defined:
+        cluster.apply(SetProject(name))
+
+    for number, project in enumerate(projects * 4):
+        job = cluster.apply(SubmitJob(JobSpec(f"j{number}", (group,), project=project), f"t{number}", cluster.now_ms))
+        cluster.event(cluster.place(job, good, 0, 1), "succeeded")
+        cluster.event(cluster.place(job, bad, 1, 2), "failed", error="no", exit_code=NOT_STARTED)
+
+    assert cluster.state.excluded_ms(bad, cluster.now_ms) == excluded_ms
 
 
 def test_an_executor_that_shuts_down_has_not_failed(cluster):
