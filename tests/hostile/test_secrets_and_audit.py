@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 import tiflow
 from tests.cluster.harness import Cluster, eventually
+from tiflow.rpc import api
 
 PASSWORD = "hunter2-" + "9f3a"
 ONCE = {"project": "payroll", "retry": tiflow.RetryPolicy(1), "secrets": {"DB": "payroll/db"}}
@@ -93,6 +95,23 @@ def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cl
         read("payroll/key")
     with pytest.raises(tiflow.InvalidArgument):
         read("default/../payroll/key")
+
+
+def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: Cluster):
+    admin = cluster.client()
+    token = admin.tokens.create("mallory", "submitter")
+    with cluster.client(token=token) as mallory:
+        mallory.run_command(["true"], id="original", **ONCE).wait()
+        mallory._masters.call(api.CloneJob("original", "copy", "token of copy", time.time_ns() // 1_000_000))
+        admin.tokens.revoke(mallory.whoami().proof_id)
+
+        def is_named() -> bool:
+            with suppress(tiflow.Unauthenticated):
+                mallory.whoami()
+            return "GetCaller" in [line.method for line in admin.audit.read(by="mallory", refused=True)]
+
+        eventually(is_named)
+    assert ("CloneJob", "copy from original") in [(one.method, one.object) for one in admin.audit.read(by="mallory")]
 
 
 def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):

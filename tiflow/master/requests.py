@@ -36,6 +36,7 @@ from tiflow.master.slices import next_turn
 from tiflow.master.state_reader import StateReader, current_principal, reads_stale
 from tiflow.rpc.api import (
     METHODS,
+    CloneJob,
     CreateSchedule,
     DeleteSchedule,
     ReadExecutor,
@@ -165,6 +166,8 @@ class Api:
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._reader.state, right, request)
                 project = getattr(reply, "project", project)  # also of an archived job
+                if type(request) is CloneJob and outcome != PermissionDenied.code:
+                    subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 repeats = kind.reads or right.repeats
                 self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
 

@@ -33,6 +33,14 @@ _UNVERIFIED = {
 }
 
 
+class EndedToken(Unauthenticated):
+    """A genuine token that has expired or was revoked. The audit log names its owner."""
+
+    def __init__(self, reason: str, principal: Principal) -> None:
+        super().__init__(reason)
+        self.principal = principal
+
+
 class Authenticator:
     """Methods raise Unauthenticated."""
 
@@ -113,7 +121,7 @@ class Authenticator:
     def check(self, principal: Principal) -> Principal:
         """Return the principal if its proof is still valid."""
         if reason := self._refusal(principal):
-            raise Unauthenticated(reason)
+            raise EndedToken(reason, principal) if principal.proof == "token" else Unauthenticated(reason)
         return principal
 
     @asynccontextmanager

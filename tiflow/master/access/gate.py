@@ -10,7 +10,7 @@ from msgspec import msgpack
 
 from tiflow.errors import PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.access.audit import Audit
-from tiflow.master.access.authentication import Authenticator
+from tiflow.master.access.authentication import Authenticator, EndedToken
 from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, USER, Connections, host_of, printable
 from tiflow.rpc.floods import Floods
 from tiflow.rpc.tls import Tls
@@ -81,7 +81,8 @@ class Gate:
         except (Unauthenticated, PermissionDenied, Throttled) as error:
             if not forwarded:
                 self.floods.refuse(context.peer())
-            self.audit.record(connected or STRANGER, peer, method, error.code)
+            refused = error.principal if isinstance(error, EndedToken) else connected or STRANGER
+            self.audit.record(refused, peer, method, error.code)
             raise
         return principal, peer, forwarded
 

@@ -9,6 +9,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
 from tiflow.framework.port import BODY_BYTES_MAX
+from tiflow.master.access.authentication import EndedToken
 from tiflow.master.access.gate import Gate
 from tiflow.master.access.limits import Limits
 from tiflow.sched.state import State
@@ -62,7 +63,8 @@ class WebGate:
                 await app(scope, receive, send_and_note)
         except TiflowError as error:
             if isinstance(error, Unauthenticated | PermissionDenied | Throttled):
-                self._audit.record(principal, peer, row, error.code, *about)
+                refused = error.principal if isinstance(error, EndedToken) else principal
+                self._audit.record(refused, peer, row, error.code, *about)
             await (_break_off if status else error_response(error))(scope, receive, send)
         finally:
             if leave:
