@@ -5,6 +5,7 @@ result cannot be stored is retried.
 """
 
 import os
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -30,9 +31,25 @@ def check_url(url: str, key: str) -> None:
         raise InvalidArgument(f"{key} = {url!r}: {error}") from None
 
 
-def result_url(base: str, job_uid: int, group: str, index: int, attempt: int) -> str:
+def is_directory(name: str) -> bool:
+    """Whether a cluster can have its results in this directory of a store. Older releases use the top: ""."""
+    return re.fullmatch(r"(cluster-[0-9a-f]{1,32})?", name) is not None
+
+
+def directory_of(base: str, url: str) -> str:
+    """Return the directory of the store that a reported URL names; "" if it names none."""
+    name = url.removeprefix(f"{base.rstrip('/')}/").partition("/")[0]
+    return name if is_directory(name) else ""
+
+
+def job_url(base: str, directory: str, job_uid: int) -> str:
+    """Return the URL below which the results of a job are."""
+    return "/".join(filter(None, (base.rstrip("/"), directory, str(job_uid))))
+
+
+def result_url(base: str, directory: str, job_uid: int, group: str, index: int, attempt: int) -> str:
     """Return the URL of a result in a shared store."""
-    return f"{base.rstrip('/')}/{job_uid}/{group}/{index}.{attempt}"
+    return f"{job_url(base, directory, job_uid)}/{group}/{index}.{attempt}"
 
 
 def put(url: str, data: bytes) -> None:

@@ -140,7 +140,7 @@ def test_the_pool_of_a_client_that_was_paused_for_too_long_is_broken(
 
 
 def kept_by(cluster: Cluster, executor: str) -> list[Path]:
-    return [path for path in files_under(cluster.data_dir(executor) / "results") if "." in path.name]
+    return [path for path in files_under(cluster.data_dir(executor) / "results") if path.name[0].isdigit()]
 
 
 def files_under(directory: Path) -> list[Path]:

@@ -6,7 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.cluster.harness import Cluster, eventually
+from tiflow.master.storage import backup_file
 from tiflow.sched.commands import FORMAT
+from tiflow.security.files import AUTH_REQUIRED
 
 NEWER = f"import tiflow.sched.commands as commands; commands.FORMAT = {FORMAT + 1}"
 KEPT = list(range(30))
@@ -89,6 +91,62 @@ def test_a_backup_of_a_minority_is_restored_only_with_allow_loss(new_cluster: Ca
     assert (refused.returncode, "--allow-loss" in refused.stderr) == (5, True)
     assert restore("--allow-loss").returncode == 0
     assert restore("--allow-loss").returncode == 4  # existing data is never overwritten
+
+
+def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
+    new_cluster: Callable[..., Cluster], tmp_path: Path
+):
+    config = {"results": {"store": f"file://{tmp_path}/store"}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config, executor_config=config)
+    master, address = cluster.data_dir("m1"), cluster.addresses["m1"]
+
+    def run(name: str, count: int) -> dict[str, int]:
+        """Submit jobs before the executor is back, so that their uids follow each other. Return them."""
+        script = f"echo >>{tmp_path}/runs; echo {name} >&2; touch {name}.txt; yes {name} | head -300"
+        client = cluster.client()
+        jobs = [
+            client.run_command(["sh", "-c", script], id=f"{name}-{number}", outputs=["*.txt"], result="stdout")
+            for number in range(count)
+        ]
+        if not cluster.running("e1"):
+            cluster.restart("e1")
+        return {job.id: job.wait(timeout_s=30).uid for job in jobs}
+
+    def check(*jobs: str) -> None:
+        client, runs = cluster.client(), (tmp_path / "runs").read_text()
+        for job in jobs:
+            name = job.partition("-")[0]
+            assert [file.name for file in client.files(job)] == [f"{name}.txt"]
+            assert b"".join(part.data for part in client.logs(job, stream="stderr")) == f"{name}\n".encode()
+            assert [result.value.split()[0] for result in client.results(job)] == [name]
+        assert (tmp_path / "runs").read_text() == runs
+
+    def replace_master(old: str, prepare: Callable[[], object]) -> None:
+        stop_all(cluster)
+        master.rename(tmp_path / old)
+        prepare()
+        cluster.restart("m1")
+        cluster.wait_leader()
+
+    def restore() -> None:
+        backup_file.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
+        (master / AUTH_REQUIRED).touch()
+
+    saved = run("saved", 1)
+    cluster.cli("cluster", "backup", str(tmp_path / "backup"), check=True)
+    later = run("later", 8)
+
+    for name, prepare in (("first", restore), ("second", restore), ("empty", lambda: None)):
+        replace_master(f"before-{name}", prepare)
+        own = run(name, 8 if prepare is restore else 16)
+        assert set(own.values()) & set(later.values())
+        check(*own, *(saved if prepare is restore else ()))
+    for job in own:
+        cluster.client().delete(job)
+    eventually(lambda: not any(path.name.isdigit() for path in cluster.data_dir("e1").glob("results/*")))
+
+    replace_master("empty", lambda: (tmp_path / "before-first").rename(master))
+    check(*run("back", 1), *saved, *later)
 
 
 def test_a_dead_master_is_replaced_at_its_address(new_cluster: Callable[..., Cluster]):

@@ -14,6 +14,7 @@ from tiflow.master.archive import DatabaseArchive
 from tiflow.master.metadata import StateSource
 from tiflow.meta.store import Store
 from tiflow.meta.tables import METADATA, open_engine
+from tiflow.sched import model
 from tiflow.sched.commands import DeleteJob, PauseJob, PruneJobs, ResumeJob
 from tiflow.sched.views import job_state, results
 
@@ -104,12 +105,12 @@ def test_a_pruned_job_only_counts_as_deleted_if_the_database_does_not_have_it(ur
         cluster.event(cluster.place(job, executor, 0, 1), "succeeded")
         uids[id] = job.uid
     archive = DatabaseArchive(url, "mine", cluster.machine, None, None, term=1, retention_ms=0)  # type: ignore[arg-type]
-    asked = [*uids.values(), 10_000]
+    asked = [*uids.values(), 1, 10_000]  # a job that is gone, and one of a later state
 
     def deleted() -> set[int]:
         return set(asyncio.run(archive.deleted(asked)))
 
-    assert deleted() == {10_000}, "no job was pruned, so the database is not needed"
+    assert deleted() == {1}, "no job was pruned, so the database is not needed"
     cluster.apply(DeleteJob("deleted"))
     store = Store(open_engine(url), "mine")
     assert store.advance(store.position().revision, StateSource(cluster.machine, "mine").batch(0, 10)) == []
@@ -117,7 +118,10 @@ def test_a_pruned_job_only_counts_as_deleted_if_the_database_does_not_have_it(ur
     left = cluster.state.jobs["left"]
     assert cluster.apply(PruneJobs(cluster.state.revision, ((left.uid, left.mod_revision),))) == 1
     cluster.apply(DeleteJob("noted"))  # the database still has this job
-    assert deleted() == {uids["deleted"], uids["noted"], 10_000}
+    assert deleted() == {uids["deleted"], uids["noted"], 1}
+    cluster.state.histories = (model.History("restored", cluster.state.revision, lacks_jobs=True),)
+    assert deleted() == {uids["noted"]}, "the others may be in the archive that the restore has left out"
+    cluster.state.histories = ()
     archive.close()
 
     unavailable = DatabaseArchive(

@@ -157,7 +157,9 @@ class Fetcher:
                 raise FailedPrecondition(
                     "the masters are too old to name the shared store of results; upgrade them, and set results.store"
                 ) from error
-        return self._store and shared_store.result_url(self._store, self._uid, kept.group, kept.index, kept.attempt)
+        task = self._uid, kept.group, kept.index, kept.attempt
+        directory = shared_store.directory_of(self._store, kept.url)
+        return self._store and shared_store.result_url(self._store, directory, *task)
 
     def _from_store(self, kept: Kept, _address: str) -> bytes | str:
         """Read the store, or let an executor read it: a directory that is not mounted here looks empty."""

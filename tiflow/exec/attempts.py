@@ -83,10 +83,11 @@ class AttemptStore:
             lambda db: msgpack.encode([Attempt(request.executor, *row) for row in select(db, job, request)])
         )
 
-    async def forget(self, job_uids: Sequence[int]) -> None:
+    async def forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
+        jobs = [(uid, crc32(cluster_id.encode())) for uid in job_uids]
         await self.flush()
         with suppress(Unavailable):
-            await self._run(lambda db: db.executemany("DELETE FROM attempts WHERE job = ?", zip(job_uids)).close())
+            await self._run(lambda db: db.executemany(f"DELETE {_OF_JOB}", jobs).close())
 
     async def flush(self) -> None:
         rows, self._pending = self._pending, []

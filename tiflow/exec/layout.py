@@ -1,10 +1,13 @@
 """Layout of an executor's data directory.
 
     results/<job uid>/<group>/<index>.<attempt>
-    results/<job uid>/shared                             marks a job with results in the shared store
+    results/<job uid>/shared.<directory>                 marks a job with results there in the shared store
     files/<job uid>/<group>/<index>.<attempt>/…          output files of tasks; see `outputs`
     logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
+    results/, files/, logs/<job uid>.<history>           data of other clusters; see `histories`
+    histories.json                                       see `histories`
+    store-dir                                            link whose text names the directory in the shared store
     work/…                                               working directories of running attempts
     tokens/…                                             see `task_tokens`
     tls/…                                                see `joining`
@@ -20,6 +23,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from tiflow import shared_store
 from tiflow.exec import logs
 from tiflow.exec.trees import remove_tree
 
@@ -60,18 +64,36 @@ def job_uids(data_dir: str, as_task: Access) -> list[int]:
     return sorted(uids)
 
 
-def mark_shared(data_dir: str, job_uid: int) -> None:
-    """Mark a job that has results in the shared store, so that they are removed with it."""
-    mark = f"{data_dir}/results/{job_uid}/shared"
+def store_dir(data_dir: str) -> str:
+    """Return the directory of the shared store that gets new results; "": its top."""
+    try:
+        return os.readlink(f"{data_dir}/store-dir")
+    except FileNotFoundError:
+        return ""
+
+
+def set_store_dir(data_dir: str, directory: str) -> None:
+    """Tell the processes of tasks the directory. Every user can read a link, and a short one needs no disk space."""
+    if directory != store_dir(data_dir):
+        with suppress(FileNotFoundError):
+            os.unlink(f"{data_dir}/store-dir")
+        if directory:
+            os.symlink(directory, f"{data_dir}/store-dir")
+
+
+def mark_shared(data_dir: str, job_uid: int, directory: str) -> None:
+    """Mark a job that has results in a directory of the shared store, so that they are removed with it."""
+    mark = f"{data_dir}/results/{job_uid}/shared.{directory}".removesuffix(".")
     if not os.path.exists(mark):
         os.makedirs(os.path.dirname(mark), exist_ok=True)
         with suppress(FileExistsError):
             open(mark, "xb").close()  # "wb" would wait if a task has put a named pipe there
 
 
-def has_shared(data_dir: str, job_uid: int) -> bool:
-    """Whether this executor has put results of the job into the shared store."""
-    return os.path.exists(f"{data_dir}/results/{job_uid}/shared")
+def store_dirs(data_dir: str, job_uid: int) -> list[str]:
+    """Return the directories of the shared store into which this executor has put results of the job."""
+    names = (mark.name.partition(".") for mark in Path(data_dir, "results", str(job_uid)).glob("shared*"))
+    return [directory for name, _, directory in names if name == "shared" and shared_store.is_directory(directory)]
 
 
 def remove_job(data_dir: str, job_uid: int, groups: Collection[str], as_task: Access) -> None:

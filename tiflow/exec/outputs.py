@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout, task_user
-from tiflow.exec.trees import make_writable, open_regular
+from tiflow.exec.trees import make_writable, open_regular, remove_tree
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
@@ -23,15 +23,17 @@ KEPT_DEPTH = 3  #: directories above that of an attempt that may be new: see `la
 NAMED_MAX = 5  #: file names in a log line
 
 
-def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
+def collect(directory: str, patterns: Sequence[str], kept: str, resumes: bool = False) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
-    they may point anywhere. The caller removes the remaining files.
+    they may point anywhere. The caller removes the remaining files. `resumes`: a process that died may have begun.
 
     The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
 
     Return lines for the task's log. Raises OSError if a file cannot be moved.
     """
     if patterns:
+        if not resumes and os.path.lexists(kept):  # a restored cluster repeats the numbers of attempts
+            remove_tree(kept)
         os.makedirs(kept, exist_ok=True)  # an empty directory means that the attempt has no output files
     split = [_split(pattern) for pattern in patterns]
     files = size = left_size = 0

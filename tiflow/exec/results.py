@@ -39,8 +39,9 @@ class Keeper(Struct, frozen=True):
         digest = hashlib.sha256(data).hexdigest()
         path = layout.result_path(self.data_dir, job_uid, group, index, attempt)
         if self.results_url:
-            url = shared_store.result_url(self.results_url, job_uid, group, index, attempt)
-            layout.mark_shared(self.data_dir, job_uid)
+            directory = layout.store_dir(self.data_dir)
+            url = shared_store.result_url(self.results_url, directory, job_uid, group, index, attempt)
+            layout.mark_shared(self.data_dir, job_uid, directory)
             shared_store.put(url, data)
             return KeptResult(len(data), digest, url)
         try:

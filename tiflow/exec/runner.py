@@ -19,6 +19,7 @@ from tiflow.exec.attempts import AttemptStore
 from tiflow.exec.command_slot import REMOVER, CannotStart, CommandSlot, StdoutResult, discard, expand_command
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.histories import Histories
 from tiflow.exec.journal import Journal
 from tiflow.exec.members import Members, MemberSlot
 from tiflow.exec.outbox import Used
@@ -29,6 +30,7 @@ from tiflow.exec.verdicts import describe_end
 from tiflow.exec.worker import Damaged, Settings
 from tiflow.exec.worker_resources import remove
 from tiflow.exec.workers import WorkerProcess, Workers
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import cut
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Command, Framework, Result
 
@@ -64,6 +66,7 @@ class Runner:
         self.ended_attempts = AttemptStore(f"{settings.data_dir}/attempts.db")
         self._guardian = guardian
         self._journal = journal
+        self._histories = Histories(settings.data_dir)
         self.cluster: dict[str, str] = {}  #: environment variables with which tasks find their cluster
         self._excess: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
@@ -165,6 +168,14 @@ class Runner:
         for slot, command in self._commands.items():
             self.agent.command_ended(slot, command.run.number, -signal.SIGKILL, error, False, 0, now())
 
+    def join_cluster(self, welcome: pb.Welcome) -> None:
+        """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
+        lineage = tuple((one.id, one.after) for one in welcome.histories)
+        if uids := self._histories.join(welcome.cluster_id, lineage, welcome.replaces):
+            self._forget_jobs(welcome.cluster_id, uids)
+        if self.settings.results_url:
+            layout.set_store_dir(self.settings.data_dir, welcome.store_dir)
+
     def kept_jobs(self) -> list[int]:
         """Return the uids of the jobs that have results or logs here."""
         return layout.job_uids(self.settings.data_dir, task_user.file_access)
@@ -172,10 +183,13 @@ class Runner:
     def remove_jobs(self, job_uids: Sequence[int], groups: Sequence[str] = ()) -> None:
         """Remove the results and logs of deleted jobs, or of some of their groups, in the background."""
         if not groups:
-            self.end_jobs(job_uids)
-            self.recent_output.forget(job_uids)
-            self._run_in_background(self.ended_attempts.forget(job_uids))
+            self._forget_jobs(self.cluster.get("TIFLOW_CLUSTER_ID", ""), job_uids)
         asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_jobs, job_uids, groups)
+
+    def _forget_jobs(self, cluster_id: str, job_uids: Sequence[int]) -> None:
+        self.end_jobs(job_uids)
+        self.recent_output.forget(job_uids)
+        self._run_in_background(self.ended_attempts.forget(cluster_id, job_uids))
 
     def end_jobs(self, job_uids: Sequence[int]) -> None:
         """End the worker processes of jobs that have ended."""
@@ -192,8 +206,9 @@ class Runner:
         for uid in job_uids:
             try:
                 with task_user.file_access():
-                    for group in (groups or ("",)) if url and layout.has_shared(data_dir, uid) else ():
-                        shared_store.remove(f"{url}/{uid}/{group}".rstrip("/"))
+                    for directory in layout.store_dirs(data_dir, uid) if url else ():
+                        for group in groups or ("",):
+                            shared_store.remove(f"{shared_store.job_url(url, directory, uid)}/{group}".rstrip("/"))
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
                 continue  # the mark stays, so that the removal is retried after the next `Kept` message
@@ -439,7 +454,7 @@ class Runner:
             error = f"{error}: {line}"
         if running is not None:
             try:
-                await self._collect_files(run, running, worker.work_dir, worker.note)
+                await self._collect_files(run, running, worker.work_dir, worker.note, resumes=True)
             except OSError as problem:
                 worker.note(f"tiflow: {problem}")
         worker.close()
@@ -486,7 +501,9 @@ class Runner:
             )
         )
 
-    async def _collect_files(self, run: Run, index: int, work_dir: str, note: Callable[[str], None]) -> None:
+    async def _collect_files(
+        self, run: Run, index: int, work_dir: str, note: Callable[[str], None], *, resumes: bool = False
+    ) -> None:
         """Store the output files of a task whose process has exited. This is part of the task, so it ends soon after
         the task is stopped. Raises OSError."""
         task = run.assignment
@@ -496,7 +513,7 @@ class Runner:
             async with limit:
                 if limit.when() is None:
                     self._collecting[run.slot] = limit
-                lines = await self._guardian.run_helper("collect", work_dir, task.spec.outputs, kept)
+                lines = await self._guardian.run_helper("collect", work_dir, task.spec.outputs, kept, resumes)
         except (OSError, InvalidArgument) as error:
             if task.spec.outputs:  # else only a line of the log is missing
                 reason = "that takes too long" if limit.expired() else error

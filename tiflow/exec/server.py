@@ -167,7 +167,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         """Read a result from the shared store. Because of the digest, a symbolic link reveals no other file."""
         task, store = request.task, self._config.results.store
         check_id("group", task.group)  # it becomes part of a path
-        url = shared_store.result_url(store, task.job_uid, task.group, task.index, task.attempt)
+        directory = shared_store.directory_of(store, request.url)
+        url = shared_store.result_url(store, directory, task.job_uid, task.group, task.index, task.attempt)
         if not store or url != request.url or request.size_bytes > self._config.result_bytes_max:
             raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
         try:

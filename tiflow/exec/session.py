@@ -370,6 +370,7 @@ class Session:
                 f"{address} belongs to cluster {welcome.cluster_id}, but this executor to {self._cluster_id};"
                 " join must list masters of one cluster only"
             )
+        self._runner.join_cluster(welcome)
         is_new = not self._incarnation
         if is_new:
             log.info("executor_registered", address=address, incarnation=welcome.incarnation)

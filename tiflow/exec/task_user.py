@@ -23,7 +23,7 @@ _CAPABILITY_VERSION = 0x20080522
 _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
 _DEPTH_MAX = 100  #: deeper files keep their owner
 _OF_TASKS = ("work", "results", "files")  #: see `layout`
-_OF_EXECUTOR = ("logs", "journal", "lock", "executor.json")
+_OF_EXECUTOR = ("logs", "journal", "lock", "executor.json", "histories.json")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 

@@ -204,9 +204,12 @@ class Archive(ABC):
         return uid not in self._machine.state.deleted and uid not in self._machine.state.job_ids
 
     async def deleted(self, uids: list[int]) -> list[int]:
-        """Return those of the jobs that are neither in the state nor archived. Raises Unavailable."""
+        """Return those of the jobs that are neither in the state nor archived, although this cluster had them.
+        Raises Unavailable."""
         state = self._machine.state
-        gone = [uid for uid in uids if uid not in state.job_ids]
+        left_out = max((history.after for history in state.histories if history.lacks_jobs), default=0)
+        had = [uid for uid in uids if left_out < uid <= state.revision or uid in state.deleted]
+        gone = [uid for uid in had if uid not in state.job_ids]
         left = [uid for uid in gone if uid not in state.deleted]
         if not left or not self.has_jobs:
             return gone

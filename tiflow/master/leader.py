@@ -122,6 +122,7 @@ class Leader:
         self._results_bytes_max = results_bytes_max  #: 0: unlimited
         self._masters = masters
         self._archive = archive
+        self._is_auth_required = is_auth_required
         self._leases = Leases(ttl_s, stretch_s_max)
         self._turns = Turns()
         self.hold = HoldTimer(self._leases)
@@ -424,11 +425,15 @@ class Leader:
     def _welcome(self, session: Session, executor: Executor, held: set[int]) -> None:
         state = self._machine.state
         placements = [p for p in state.placements_on(executor.uid) if p.incarnation == executor.incarnation]
+        lineage = state.lineage(self._raft.cluster_id)
         session.send(
             pb.LeaderMessage(
                 welcome=pb.Welcome(
                     cluster_id=self._raft.cluster_id,
                     replaces=state.restored_from,
+                    histories=[pb.History(id=one.id, after=one.after) for one in lineage],
+                    # an open cluster may have clients of the previous release, which know only the top directory
+                    store_dir=f"cluster-{lineage[-1].id}" if state.histories or self._is_auth_required() else "",
                     incarnation=executor.incarnation,
                     term=self.term,
                     ttl_ms=int(self._ttl_s * 1_000),

@@ -69,7 +69,7 @@ from tiflow.rpc.api import Authenticate
 from tiflow.rpc.callers import Connections, GuardedServer
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.tls import add_port
-from tiflow.sched.commands import FORMAT
+from tiflow.sched.commands import FORMAT, MarkState
 from tiflow.sched.machine import Machine
 from tiflow.values import parse_address, parse_duration_ms
 from tiflow.web.dashboard import dashboard_routes
@@ -270,6 +270,8 @@ class _Master:
                 await self.upgrade.set_first_format()
                 self.service.restoring = True
                 await take_over(self.config, self.raft, self.machine, self.proposer, wanted=self.restore)
+                if any(not history.id for history in self.machine.state.histories):
+                    await self.proposer.propose_internal(MarkState())
                 await self.storage.decide()
                 await self.secrets.fetch_keys()
             except (Unavailable, OutcomeUnknown) as error:

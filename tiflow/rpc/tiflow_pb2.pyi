@@ -283,7 +283,7 @@ class Member(_message.Message):
     def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., attempt: _Optional[int] = ..., failures: _Optional[int] = ..., losses: _Optional[int] = ..., executor: _Optional[str] = ..., address: _Optional[str] = ..., error: _Optional[str] = ..., status: _Optional[bytes] = ..., result: _Optional[bytes] = ..., last_end: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access")
+    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "access", "histories", "store_dir")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -295,6 +295,8 @@ class Welcome(_message.Message):
     RELAYED_FROM_FIELD_NUMBER: _ClassVar[int]
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    HISTORIES_FIELD_NUMBER: _ClassVar[int]
+    STORE_DIR_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     incarnation: int
     term: int
@@ -306,7 +308,17 @@ class Welcome(_message.Message):
     relayed_from: str
     stretch_ms: int
     access: Access
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ...) -> None: ...
+    histories: _containers.RepeatedCompositeFieldContainer[History]
+    store_dir: str
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., histories: _Optional[_Iterable[_Union[History, _Mapping]]] = ..., store_dir: _Optional[str] = ...) -> None: ...
+
+class History(_message.Message):
+    __slots__ = ("id", "after")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    after: int
+    def __init__(self, id: _Optional[str] = ..., after: _Optional[int] = ...) -> None: ...
 
 class Access(_message.Message):
     __slots__ = ("is_required", "revoked_revision")

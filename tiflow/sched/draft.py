@@ -75,6 +75,7 @@ class Draft:
         "files_from",
         "format",
         "groups",
+        "histories",
         "hold",
         "jobs",
         "limits",
@@ -102,6 +103,7 @@ class Draft:
     def __init__(self, state: State) -> None:
         self.state = state
         self.format, self.limits, self.marks = state.format, state.limits, state.marks
+        self.histories = state.histories
         self.hold, self.access = state.hold, state.access
         self.next_placement = state.next_placement
         self.jobs: dict[str, Job] = {}

@@ -11,6 +11,7 @@ from hashlib import sha256
 from typing import Any, TypeAlias
 
 from msgspec import MsgspecError, Struct
+from msgspec.structs import replace
 
 from tiflow.errors import Internal, Rejected
 from tiflow.sched.access import (
@@ -209,6 +210,8 @@ def _set_limits(draft: Draft, command: SetLimits) -> None:
 def _mark_state(draft: Draft, _command: MarkState) -> None:
     mark = Mark(draft.state.revision, draft.state.digest)
     draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
+    if draft.histories and not (newest := draft.histories[-1]).id:
+        draft.histories = (*draft.histories[:-1], replace(newest, id=f"{draft.state.wall_ms:x}"))
 
 
 def _apply_command(machine: Machine, command: AnyCommand) -> Reply:

@@ -15,6 +15,7 @@ from tiflow.sched.model import (
     MASTERS,
     WHOLE_ARCHIVE_FORMAT,
     ArchivedJob,
+    History,
     Job,
     Pruned,
     ResultRow,
@@ -101,6 +102,8 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
                 "this cluster has jobs; only an empty cluster can take over the jobs of another one"
             )
         draft.restored_from, draft.revision = command.cluster_id, command.revision
+        if state.format >= History.since:
+            draft.histories = History(command.cluster_id), History("", command.revision)
         return
     if state.restored_from != command.cluster_id:
         raise FailedPrecondition(f"this cluster is not taking over the jobs of cluster {command.cluster_id}")

@@ -25,6 +25,7 @@ from tiflow.sched.model import (
     Executor,
     Failures,
     Group,
+    History,
     Hold,
     Job,
     JobEvents,
@@ -73,6 +74,7 @@ class Head(Record, frozen=True):
     hold: Annotated[Hold | None, Since(3)] = None
     submissions_from_ms: Annotated[Millis, Since(4)] = 0
     access: Annotated[Access, Since(5)] = NO_ACCESS
+    histories: Annotated[tuple[History, ...], Since(5)] = ()
 
 
 def encode_state(state: State) -> Iterator[bytes]:

@@ -51,6 +51,7 @@ class State(Tables):
         revision = self.revision = max(self.revision, draft.revision)
         self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
         self.hold, self.unarchiving, self.access = draft.hold, draft.unarchiving, draft.access
+        self.histories = draft.histories
         self.next_placement = draft.next_placement
         if draft.submission is not None:
             self._write_submission(draft.submission)

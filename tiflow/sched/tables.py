@@ -25,6 +25,7 @@ from tiflow.sched.model import (
     Executor,
     Failures,
     Group,
+    History,
     Hold,
     Job,
     JobEvents,
@@ -92,6 +93,7 @@ class Tables:
         pruned_total: Number of jobs that were ever pruned.
         restored_from: Id of the lost cluster whose jobs were restored here; "": none.
         restored_at_ms: Log time at which the restore began. Executors of the lost cluster may still hold leases.
+        histories: The oldest first; (): the cluster was never restored.
     """
 
     def __init__(self) -> None:
@@ -132,9 +134,14 @@ class Tables:
         self.pruned_total = 0
         self.restored_from = ""
         self.restored_at_ms: Millis = 0
+        self.histories: tuple[History, ...] = ()
         self._clear_indexes()
 
     # ---- queries
+
+    def lineage(self, cluster_id: str) -> tuple[History, ...]:
+        """Return the histories, also of a cluster that was never restored."""
+        return self.histories or (History(self.restored_from or cluster_id),)
 
     def job_of(self, uid: int) -> Job | None:
         """Return the job with this uid."""

@@ -28,7 +28,9 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
     assert path.stat().st_size <= 1 << 20
     assert (await kept("c"))[-1_500:] == list(range(3_500, 5_000))
     assert await kept("another cluster") == []
-    await store.forget([7])
+    await store.forget("another cluster", [7])
+    assert await kept("c")
+    await store.forget("c", [7])
     assert await kept("c") == []
     await store.close()
 
@@ -41,7 +43,7 @@ async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp
 
     store = AttemptStore(str(path := tmp_path / "attempts.db"), bytes_max=1 << 17)
     await record(1_000)
-    await store.forget([7])
+    await store.forget("c", [7])
     await store.close()
     data = path.read_bytes()
     damaged = {

@@ -27,6 +27,7 @@ def idle_runner() -> Any:
         members=members,
         do=lambda _: None,
         set_final_report=lambda _: None,
+        join_cluster=lambda _: None,
         kept_jobs=list,
         on_change=None,
         stuck="",

@@ -40,7 +40,7 @@ from tiflow.sched.archived_jobs import ArchivedJobs
 from tiflow.sched.checkpoint_table import CheckpointTable
 from tiflow.sched.draft import ArchiveChange
 from tiflow.sched.machine import Machine, UnreadableEntry
-from tiflow.sched.model import MASTERS, Storage
+from tiflow.sched.model import MASTERS, History, Storage
 from tiflow.sched.snapshot import decode_head
 from tiflow.sched.state import State
 
@@ -213,7 +213,10 @@ def restore(
             raise FailedPrecondition(
                 f"{newest.path}: lacks {lacking}; add the backups of other masters, or use --allow-loss"
             )
-        if chosen.online and head.format >= Storage.since and head.storage.place != MASTERS:
+        drops_archive = chosen.online and head.storage.place != MASTERS
+        if head.format >= History.since:
+            _begin_history(state, chosen.cluster_id, lacks_jobs=drops_archive or newest.position < state.archived)
+        if head.format >= History.since or (drops_archive and head.format >= Storage.since):
             chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
@@ -231,6 +234,15 @@ def restore(
 
         identity = backup.restore(chosen, backups, directory, name=name, members=members, add_files=add_files)
     return Restored(identity, chosen, state, lacking)
+
+
+def _begin_history(state: State, cluster_id: str, *, lacks_jobs: bool) -> None:
+    """Every restore begins a history: a backup does not show whether its cluster has continued afterwards."""
+    *earlier, last = state.lineage(cluster_id)
+    if last.id:
+        state.histories = (*earlier, last, History("", state.revision, lacks_jobs))
+    else:  # the cluster of the backup was restored, and never had a leader
+        state.histories = (*earlier, replace(last, lacks_jobs=last.lacks_jobs or lacks_jobs))
 
 
 def verify(path: Path, scratch: Path) -> tuple[Restored, int]:
