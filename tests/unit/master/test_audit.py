@@ -1,3 +1,5 @@
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -50,6 +52,35 @@ def test_any_removal_change_or_insertion_is_found(rotated: tuple[list[bytes], st
     lines[at : at + data.draw(st.integers(1, len(lines)))] = data.draw(st.sampled_from(edits))
 
     assert check_chain("m1", lines, head).problems
+
+
+@pytest.mark.parametrize("intact_bytes", [0, 20, 900])
+def test_zeros_stay_in_the_log_and_are_reported(tmp_path: Path, intact_bytes: int):
+    entry, path = Entry(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
+    AuditFiles(tmp_path, "m1", AuditConfig()).append([entry] * 500, syncs=False)
+    path.write_bytes(damaged := path.read_bytes()[:intact_bytes].ljust(path.stat().st_size, b"\0"))
+
+    files = AuditFiles(tmp_path, "m1", AuditConfig())
+    files.append([entry], syncs=False)
+
+    assert path.read_bytes().startswith(damaged)
+    assert "cannot be decoded" in str(check_chain("m1", lines_of(tmp_path), files.head).problems)
+    assert decode_line(lines_of(tmp_path)[-1]).method == "CancelJob"
+
+
+@pytest.mark.parametrize("rest", [b"", b'{"num'])
+def test_an_append_only_log_continues(tmp_path: Path, rest: bytes):
+    entry, path = Entry(OPS, "::1", "CancelJob", "OK"), tmp_path / "audit.log"
+    AuditFiles(tmp_path, "m1", AuditConfig()).append([entry], syncs=False)
+    path.write_bytes(path.read_bytes() + rest)
+    if not shutil.which("chattr") or subprocess.run(["chattr", "+a", path], check=False).returncode:
+        pytest.skip("needs root, and a file system with attributes")
+    try:
+        AuditFiles(tmp_path, "m1", AuditConfig()).append([entry], syncs=False)
+    finally:
+        subprocess.run(["chattr", "-a", path], check=True)
+
+    assert decode_line(lines_of(tmp_path)[-1]).number == 2
 
 
 async def read(audit: Audit) -> list[bytes]:

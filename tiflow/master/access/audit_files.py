@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
+import structlog
 from msgspec import Struct, json
 
 from tiflow.config.security import AuditConfig
@@ -18,6 +19,9 @@ from tiflow.terminal import escape
 TEXT_CHARS_MAX = 256
 TAIL_BYTES = 64 << 10  #: more than the longest line
 _NUMBER = re.compile(rb'^{"number":(\d{1,18}),', re.MULTILINE)
+_LINE_START = b'{"number":'
+
+log = structlog.get_logger()
 
 
 class Entry(Struct, frozen=True, gc=False):
@@ -43,9 +47,11 @@ class AuditFiles:
         directory.mkdir(0o700, exist_ok=True)
         for path in reversed(self._paths()):
             if tail := _whole_tail(path):
-                self._number = max(map(int, _NUMBER.findall(tail)), default=0)
-                self.head = digest(tail[:-1].rpartition(b"\n")[2])
-                break
+                self.head = self.head or digest(tail[:-1].rpartition(b"\n")[2])
+                # from an older file if this one has none: a repeated number would overwrite a rotated file
+                if numbers := _NUMBER.findall(tail):
+                    self._number = max(map(int, numbers))
+                    break
 
     def append(self, entries: Sequence[Entry], *, syncs: bool) -> None:
         number, head, data = self._number, self.head, bytearray()
@@ -101,10 +107,22 @@ def _text(text: str) -> str:
 
 
 def _whole_tail(path: Path) -> bytes:
-    """Return the end of a file, after removing a line that a power cut has left incomplete."""
-    with path.open("r+b") as file:
+    """Return the last lines of a file, up to one that has a number.
+
+    A line that a power cut has left incomplete is removed. Any other damage stays, so that `verify` reports it."""
+    with path.open("rb") as file:
         start = file.seek(max(0, path.stat().st_size - TAIL_BYTES))
         tail = file.read()
-        if (whole := tail.rfind(b"\n") + 1) < len(tail):
-            file.truncate(start + whole)
-    return tail[:whole] if whole or not start else _whole_tail(path)
+    if not _NUMBER.search(tail):
+        start, tail = 0, path.read_bytes()
+    whole = tail.rfind(b"\n") + 1
+    if not (rest := tail[whole:]):
+        return tail
+    if rest.startswith(_LINE_START[: len(rest)]) and b"\0" not in rest:
+        with suppress(PermissionError):  # the file is append-only
+            os.truncate(path, start + whole)
+            return tail[:whole]
+    log.error("audit_log_damaged", path=str(path), offset=start + whole, bytes=len(rest))
+    with path.open("ab") as file:
+        file.write(b"\n")
+    return tail + b"\n"

@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import structlog
+
 from tiflow.config.master import MasterConfig
 from tiflow.errors import InvalidArgument
 from tiflow.rpc.local import LocalKey
@@ -22,6 +24,8 @@ ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
 #: validity of what a master signs for itself, enough for a clock that starts at 1970. Less would not be safer,
 #: because the master has the key of the CA
 DAYS = 36_500
+
+log = structlog.get_logger()
 
 
 class Identity:
@@ -50,9 +54,7 @@ class Identity:
         self.configured = tuple(
             _read(one.file, "security.tokens.file", one.name, one.role, one.projects) for one in security.tokens
         )
-        if not (self._directory / ADMIN_TOKEN).exists():
-            write_file(self._directory / ADMIN_TOKEN, f"{tokens.new_token()}\n".encode())
-        self.admin = _read(str(self._directory / ADMIN_TOKEN), ADMIN_TOKEN, ADMIN, ADMIN)
+        self.admin = _load_admin_token(self._directory / ADMIN_TOKEN)
 
     @property
     def auth(self) -> str:
@@ -123,6 +125,19 @@ class Identity:
         hosts = [host.rstrip(".") for host in hosts if not is_wildcard(host)]
         paths = self.authority.issue(own, MASTER, Principal(MASTER, config.name), hosts, DAYS)
         return Tls.given(*paths, security.cert_allowed_cn)
+
+
+def _load_admin_token(path: Path) -> AccessToken:
+    """Return the master's own token. A missing or damaged one is replaced: it must not keep the master down."""
+    if path.exists():
+        try:
+            return _read(str(path), ADMIN_TOKEN, ADMIN, ADMIN)
+        except InvalidArgument:
+            if not os.access(path, os.R_OK):
+                raise
+            log.warning("admin_token_replaced", path=str(path), reason="the file did not contain a token")
+    write_file(path, f"{tokens.new_token()}\n".encode())
+    return _read(str(path), ADMIN_TOKEN, ADMIN, ADMIN)
 
 
 def _read(path: str, key: str, name: str, role: str, projects: tuple[str, ...] = ()) -> AccessToken:
