@@ -3,6 +3,7 @@
 All connections of a process share gRPC's threads and its queue of new calls, and to send a call costs far less than
 to refuse it. So a host that floods a port loses its connections, and for a while gets no new ones. A slow flood shows
 as refused calls. A fast one keeps gRPC too busy to pass calls to Python, so only the kernel's byte counts show it.
+The first call of an honest client may wait as long, but behind calls that are accepted.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ REFUSALS_MAX, WINDOW_S = 500, 2.5  #: of all hosts together
 HANDSHAKE_BYTES: Final = 8 << 10  #: of each connection, which are not counted
 BYTES_MAX: Final = 32 << 10  #: of the connections of a host that have no accepted call
 CHECK_S: Final = 0.25
+STALLED_CHECKS: Final = 3  #: checks without any accepted call, after which the bytes of a connection count
 IDLE_CPU_S: Final = 0.002  #: other threads that used less since the last check had no flood to read
 RECHECKED: Final = 200  #: accepted connections per check, because their descriptors may have been reused
 BLOCK_S: Final = 10.0
@@ -41,7 +43,8 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._refusals: Counter[str] = Counter()  #: by host
         self._window_end_s = 0.0
         self._skipped: list[int] = []  #: descriptors of accepted connections
-        self._unaccepted: set[connections.Peer] = set()  #: at the last check
+        self._unaccepted: dict[connections.Peer, int] = {}  #: at the last check, and their stalled checks
+        self._has_accepted = False  #: since the last check
         self._suspects: dict[str, float] = {}  #: hosts that lost their connections, and until when that counts
         self._blocked: dict[str, float] = {}  #: hosts, and until when
 
@@ -51,6 +54,7 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
             self._add(peer, _UNDECIDED)
 
     def accept(self, peer: str) -> None:
+        self._has_accepted = True
         if self._peers.get(peer) is not _ACCEPTED:
             self._add(peer, _ACCEPTED)
 
@@ -84,16 +88,16 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
     async def check(self, port: int, now_s: float) -> None:
         del self._skipped[:RECHECKED]
         listeners, peers = await asyncio.to_thread(connections.find, port, set(self._skipped))
-        unaccepted, sent = set(), Counter[str]()
+        unaccepted, sent = {}, Counter[str]()
+        is_stalled, self._has_accepted = not self._has_accepted, False
         for peer, size_bytes in peers.items():
             if standing := self._peers.pop(key := _as_in_grpc(peer), None):
                 self._peers[key] = standing
             if standing is _ACCEPTED:
                 self._skipped.append(peer.descriptor)
                 continue
-            unaccepted.add(peer)
-            # a large request may arrive before its call begins, so a connection counts from its second check on
-            if standing is None and peer in self._unaccepted:
+            unaccepted[peer] = self._unaccepted[peer] + is_stalled if peer in self._unaccepted else 0
+            if standing is None and unaccepted[peer] >= STALLED_CHECKS:
                 sent[peer.host] += max(0, size_bytes - HANDSHAKE_BYTES)
         self._unaccepted = unaccepted
         flooding = {host for host, size_bytes in sent.items() if size_bytes > BYTES_MAX} | self._most_refused(now_s)
@@ -114,18 +118,22 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
         return hosts
 
     def _block(self, listeners: list[int], flooding: set[str], now_s: float) -> None:
-        """Block a host at its second flood: the first may be one large request with a wrong token."""
+        """Block a host at its second flood: the first may be one large request with a wrong token. A host that has
+        had an accepted call is only disconnected, because an executor there would lose its lease."""
         for host in [host for host, until_s in self._blocked.items() if until_s <= now_s]:
             connections.set_blocked(listeners, host, is_blocked=False)
             del self._blocked[host]
         self._suspects = {host: until_s for host, until_s in self._suspects.items() if until_s > now_s}
         for host in flooding - self._blocked.keys():
-            if host in self._suspects:
+            if host in self._suspects and not self._has_members(host):
                 connections.set_blocked(listeners, host, is_blocked=True)
                 self._blocked[host] = now_s + BLOCK_S
                 remedy = "give its clients valid credentials, or block it in a firewall"
                 log.warning("host_blocked", throttle="flood", host=host, seconds=BLOCK_S, remedy=remedy)
             self._suspects[host] = now_s + 2 * BLOCK_S
+
+    def _has_members(self, host: str) -> bool:
+        return any(standing is _ACCEPTED and host_of(peer) == host for peer, standing in self._peers.items())
 
 
 def _as_in_grpc(peer: connections.Peer) -> str:

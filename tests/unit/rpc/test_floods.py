@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tiflow.rpc.floods import BLOCK_S, BYTES_MAX, HANDSHAKE_BYTES, REFUSALS_MAX, Floods
+from tiflow.rpc.floods import BLOCK_S, BYTES_MAX, HANDSHAKE_BYTES, REFUSALS_MAX, STALLED_CHECKS, Floods
 
 LARGE = bytes(BYTES_MAX + HANDSHAKE_BYTES + 1)
 
@@ -52,9 +52,12 @@ def test_bytes_count_only_for_connections_that_never_had_credentials(port: Port)
     port.floods.refuse(peer(revoked))
     port.floods.begin(peer(undecided))
 
-    port.check()
-    assert not is_closed(stranger), "its first call may still be accepted"
-    port.check()
+    for _ in range(10):
+        port.floods.accept(peer(accepted))
+        port.check()
+    for _ in range(STALLED_CHECKS):
+        assert not is_closed(stranger), "its first call may wait behind those of others"
+        port.check()
 
     assert stranger.recv(1) == b""
     assert not any(map(is_closed, (accepted, revoked, undecided)))
@@ -62,11 +65,11 @@ def test_bytes_count_only_for_connections_that_never_had_credentials(port: Port)
 
 
 def test_the_host_with_the_most_refusals_is_blocked_for_a_while_at_its_second_flood(port: Port):
-    member, other = port.connect("127.0.0.2"), port.connect("127.0.0.3")
+    member, other = port.connect("127.0.0.4"), port.connect("127.0.0.3")
     port.floods.accept(peer(member))
 
-    for _ in range(2):
-        stranger = port.connect("127.0.0.2")
+    for host in ["127.0.0.2", "127.0.0.4"] * 2:
+        stranger = port.connect(host)
         for client in [other, *[stranger] * REFUSALS_MAX]:
             port.floods.refuse(peer(client))
         port.check()
@@ -74,6 +77,6 @@ def test_the_host_with_the_most_refusals_is_blocked_for_a_while_at_its_second_fl
 
     with pytest.raises(TimeoutError):
         port.connect("127.0.0.2", timeout_s=0.1)
-    assert not any(map(is_closed, (member, other, port.connect("127.0.0.3"))))
+    assert not any(map(is_closed, (member, other, port.connect("127.0.0.3"), port.connect("127.0.0.4"))))
     port.check(BLOCK_S)
     port.connect("127.0.0.2")
