@@ -2,6 +2,7 @@
 process completes it before it reports the task, so that the tasks that follow can rely on it."""
 
 import fcntl
+import gc
 import io
 import os
 import stat
@@ -17,6 +18,8 @@ from tiflow.spec.python.exiting import BUFFERS, open_files
 
 #: the running threads; `threading.enumerate` would slow down short tasks
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
+#: modules whose threads also wait for further work; joblib uses the second one
+_PROCESS_POOLS = ("concurrent.futures.process", "loky.process_executor")
 
 
 def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[str]:
@@ -29,7 +32,7 @@ def join_threads(older: Collection[threading.Thread], timeout_s: float) -> list[
             thread
             for thread in threading.enumerate()
             if not (thread.daemon or thread in older or thread in pooled or thread is threading.current_thread())
-            and type(thread).__module__ != "concurrent.futures.process"
+            and not type(thread).__module__.endswith(_PROCESS_POOLS)
         ]
         if not new or time.monotonic() >= until_s:
             return [thread.name for thread in new]
@@ -45,11 +48,19 @@ class Files:
         self._own = set(self._descriptors)
         self._files: WeakSet[Any] = WeakSet()
         self._count = 0  #: of the files that the last search found
+        self._has_opened = False  #: since the last search, which takes longer than a short task
+        sys.addaudithook(self._on_event)
 
-    def flush(self, *, search: bool) -> None:
-        """Flush the known files. `search`: look for new ones first, which takes longer than a short task. Raises
-        OSError."""
-        if search:
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & os.O_ACCMODE:
+            self._has_opened = True
+
+    def flush(self, *, may_have_raised: bool) -> None:
+        """Flush the files after a task. Raises OSError."""
+        if self._has_opened:
+            self._has_opened = False
+            if may_have_raised and not _written_files() <= self._descriptors:
+                gc.collect()  # a traceback may hold a file; closing that later would damage the file of a retry
             self._search()
         for file in list(self._files) if self._count else ():
             try:

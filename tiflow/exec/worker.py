@@ -227,6 +227,7 @@ class Worker:
         words, memory, streams = self._words, self._memory, self._streams
         work_dir = self._start_batch(batch)
         number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
+        is_pool = type(batch.spec.work) is Call
         notify_ns = boot_ns() + NOTIFY_NS
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
@@ -242,7 +243,7 @@ class Worker:
             has_files = not is_intact or work_dir.go_back() or has_outputs
             notify = index != last and boot_ns() >= notify_ns
             try:
-                self._files.flush(search=has_files or notify or index == last or count == 1)
+                self._files.flush(may_have_raised=is_pool or result.result is None)
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
             if has_files:

@@ -339,7 +339,7 @@ async def test_an_unexpected_sigterm_stops_no_task_but_ends_processes_that_tasks
 # ---- the end of a function and of its process
 
 ENDINGS = """
-import atexit, gzip, multiprocessing.util, os, signal, sys, threading, time
+import atexit, gc, gzip, multiprocessing.util, os, signal, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -359,6 +359,22 @@ def close_all(i):
     os.closerange(3, 1024)
     FILES.extend(open(HERE / "reused", "a") for _ in range(30))
     return i
+def part(index, parts={}):
+    if index == 40:
+        os._exit(1)
+    parts[index] = open(HERE / "parts", "a")
+    parts[index].write(f"{index} ")
+
+async def compress(_):
+    gc.disable()
+    file = gzip.open(HERE / "partial.gz", "wt")
+    file.write("partial")
+    raise OSError(os.getpid())
+
+def pooled(_):
+    kind = type("Manager", (threading.Thread,), {"__module__": "joblib.externals.loky.process_executor"})
+    kind(target=threading.Event().wait).start()
+
 def row(i): ROWS.write(f"{i}\\n")
 def fill(i): FILES.append(open(HERE / "full", "w")); FILES[0].write("x"); limit_files()
 def limit_files():
@@ -434,6 +450,27 @@ async def test_a_task_succeeds_after_its_threads_have_ended_and_its_files_are_wr
     leader.assign(endings(3, "fill"))
     await leader.until(lambda: leader.ends(3))
     assert leader.ends()[3, 0].error.startswith("a file that this task has left open cannot be written")
+
+
+async def test_the_files_of_short_and_of_failed_tasks_are_written_when_they_end(start, leader, tasks, endings):
+    await start(leader)
+
+    leader.assign(endings(1, "part", 41), endings(2, "compress", job_uid=2))
+    await leader.until(lambda: len(leader.ends()) == 42)
+
+    assert (tasks / "parts").read_text().split() == [str(i) for i in range(40)]
+    (tasks / "partial.gz").write_bytes(b"of a retry")
+    leader.send(ended=pb.Ended(job_uids=[2]))
+    await eventually(lambda: not alive(int(leader.ends()[2, 0].error.removeprefix("OSError: "))))
+    assert (tasks / "partial.gz").read_bytes() == b"of a retry"
+
+
+async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader, endings):
+    executor = await start(leader)
+    leader.assign(endings(1, "pooled", grace_ms=50))
+    await leader.until(leader.ends)
+
+    assert not list(executor.data_dir.glob("logs/1/g/*.err"))
 
 
 @pytest.mark.parametrize("reason", ["job ended", "recycled", "executor stopped"])
