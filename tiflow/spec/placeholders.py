@@ -12,7 +12,8 @@ REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{ite
 
 _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
-_takes_value = re.compile(r"[-+][a-z]*[oO]|-[WX]").fullmatch  #: as in `bash -o pipefail` and `python -W error`
+#: as in `bash -o pipefail` and `python -W error`
+_takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
 #: (name of an interpreter, its option that takes a script)
 _INTERPRETERS = (
     (re.compile(r"(a|ba|da|k|mk|z|c|tc|fi)?sh"), re.compile(r"-[a-zA-Z]*c[a-zA-Z]*|--command")),

@@ -71,7 +71,8 @@ def hints() -> object:
     return typing.get_type_hints(Row)
 
 
-def sentinels() -> object:
+def sentinels(default: object = functools._initial_missing) -> object:
+    assert default is functools._initial_missing
     return NO_DEFAULT is dataclasses.MISSING, NOT_FOUND is functools._NOT_FOUND  # type: ignore[attr-defined]
 
 

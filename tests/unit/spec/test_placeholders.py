@@ -14,6 +14,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
     [
         ("sh -c 'rm {item}'", True),
         ("/bin/bash -euo pipefail -c 'rm {item}'", True),
+        ("bash --rcfile rc -Eeuo pipefail -c 'rm {item}'", True),
         ("bash -lc -o pipefail -- 'rm {item}'", True),
         ("timeout 5 env A=b dash -ec 'rm {item}'", True),
         ("python3.11 -c 'print({item})'", True),

@@ -23,6 +23,7 @@ from tiflow.spec.python import reducers, script, singletons
 from tiflow.spec.python.reducers import MAIN_NAMES
 
 ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
+SENTINELS_MAX = 16  #: of one pickle, besides globals, that are searched for in all modules, in milliseconds each
 DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for lookups by name
 
 #: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
@@ -52,6 +53,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._classes: list[type] = []  #: all that were pickled, also by name
         self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
         self._has_sent_globals = False
+        self._sentinels = 0
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
 
     def continue_from(self, first: "Pickler") -> None:
@@ -85,8 +87,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(kind, type):
             self._classes.append(obj)
             return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
-        if (kind is object or kind in reducers.LOCAL) and self._is_variable(obj):
-            return singletons.reduce_sentinel(obj) if kind is object else reducers.local(obj)
+        if kind is object:
+            self._sentinels += 1
+            is_sought = self._sentinels <= SENTINELS_MAX or self._is_variable(obj)
+            return singletons.reduce_sentinel(obj) if is_sought else NotImplemented
+        if kind in reducers.LOCAL and self._is_variable(obj):
+            return reducers.local(obj)
         if issubclass(kind, ModuleType) and vars(obj) is self._main:
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
