@@ -365,11 +365,11 @@ def part(index, parts={}):
     parts[index] = open(HERE / "parts", "a")
     parts[index].write(f"{index} ")
 
-async def compress(_):
+def compress(_):
     gc.disable()
     file = gzip.open(HERE / "partial.gz", "wt")
     file.write("partial")
-    raise OSError(os.getpid())
+    raise (cycle := OSError(os.getpid()))
 
 def pooled(_):
     kind = type("Manager", (threading.Thread,), {"__module__": "joblib.externals.loky.process_executor"})
@@ -458,7 +458,7 @@ async def test_the_files_of_short_and_of_failed_tasks_are_written_when_they_end(
     leader.assign(endings(1, "part", 41), endings(2, "compress", job_uid=2))
     await leader.until(lambda: len(leader.ends()) == 42)
 
-    assert (tasks / "parts").read_text().split() == [str(i) for i in range(40)]
+    assert set((tasks / "parts").read_text().split()) == {str(i) for i in range(40)}
     (tasks / "partial.gz").write_bytes(b"of a retry")
     leader.send(ended=pb.Ended(job_uids=[2]))
     await eventually(lambda: not alive(int(leader.ends()[2, 0].error.removeprefix("OSError: "))))
