@@ -3,7 +3,7 @@
 All connections of a process share gRPC's threads and its queue of new calls, and to send a call costs far less than
 to refuse it. So a host that floods a port loses its connections, and for a while gets no new ones. A slow flood shows
 as refused calls. A fast one keeps gRPC too busy to pass calls to Python, so only the kernel's byte counts show it.
-The first call of an honest client may wait as long, but behind calls that are accepted.
+The first call of an honest client may wait as long, but behind calls that are accepted, and it stops sending.
 """
 
 import asyncio
@@ -20,9 +20,9 @@ from tiflow.rpc.callers import host_of
 
 REFUSALS_MAX, WINDOW_S = 500, 2.5  #: of all hosts together
 HANDSHAKE_BYTES: Final = 8 << 10  #: of each connection, which are not counted
-BYTES_MAX: Final = 32 << 10  #: of the connections of a host that have no accepted call
+BYTES_MAX: Final = 32 << 10  #: between two checks, of the connections of a host that have no accepted call
 CHECK_S: Final = 0.25
-STALLED_CHECKS: Final = 3  #: checks without any accepted call, after which the bytes of a connection count
+STRIKES: Final = 3  #: checks within WINDOW_S at which a host has sent more, while the port accepted no call
 IDLE_CPU_S: Final = 0.002  #: other threads that used less since the last check had no flood to read
 RECHECKED: Final = 200  #: accepted connections per check, because their descriptors may have been reused
 BLOCK_S: Final = 10.0
@@ -43,7 +43,8 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._refusals: Counter[str] = Counter()  #: by host
         self._window_end_s = 0.0
         self._skipped: list[int] = []  #: descriptors of accepted connections
-        self._unaccepted: dict[connections.Peer, int] = {}  #: at the last check, and their stalled checks
+        self._unaccepted: dict[connections.Peer, int] = {}  #: at the last check, and their bytes
+        self._strikes: list[tuple[str, float]] = []  #: hosts and times
         self._has_accepted = False  #: since the last check
         self._suspects: dict[str, float] = {}  #: hosts that lost their connections, and until when that counts
         self._blocked: dict[str, float] = {}  #: hosts, and until when
@@ -96,15 +97,22 @@ class Floods(grpc.GenericRpcHandler):  # type: ignore[misc]
             if standing is _ACCEPTED:
                 self._skipped.append(peer.descriptor)
                 continue
-            unaccepted[peer] = self._unaccepted[peer] + is_stalled if peer in self._unaccepted else 0
-            if standing is None and unaccepted[peer] >= STALLED_CHECKS:
-                sent[peer.host] += max(0, size_bytes - HANDSHAKE_BYTES)
+            unaccepted[peer] = size_bytes
+            if standing is None and is_stalled:
+                sent[peer.host] += max(0, size_bytes - max(self._unaccepted.get(peer, 0), HANDSHAKE_BYTES))
         self._unaccepted = unaccepted
-        flooding = {host for host, size_bytes in sent.items() if size_bytes > BYTES_MAX} | self._most_refused(now_s)
+        flooding = self._keep_sending(sent, now_s) | self._most_refused(now_s)
         self._block(listeners, flooding, now_s)
         # after blocking, so that the host cannot reconnect in between
         if closed := [peer for peer in unaccepted if peer.host in flooding or peer.host in self._blocked]:
             await asyncio.to_thread(connections.disconnect_all, closed)
+
+    def _keep_sending(self, sent: Counter[str], now_s: float) -> set[str]:
+        self._strikes += ((host, now_s) for host, size_bytes in sent.items() if size_bytes > BYTES_MAX)
+        recent = [(host, at_s) for host, at_s in self._strikes if at_s > now_s - WINDOW_S]
+        hosts = {host for host, count in Counter(host for host, _ in recent).items() if count >= STRIKES}
+        self._strikes = [strike for strike in recent if strike[0] not in hosts]
+        return hosts
 
     def _most_refused(self, now_s: float) -> set[str]:
         hosts, count = set(), self._refusals.total()

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tiflow.rpc.floods import BLOCK_S, BYTES_MAX, HANDSHAKE_BYTES, REFUSALS_MAX, STALLED_CHECKS, Floods
+from tiflow.rpc.floods import BLOCK_S, BYTES_MAX, HANDSHAKE_BYTES, REFUSALS_MAX, STRIKES, WINDOW_S, Floods
 
 LARGE = bytes(BYTES_MAX + HANDSHAKE_BYTES + 1)
 
@@ -17,15 +17,18 @@ class Port:
     def __init__(self, stack: ExitStack) -> None:
         self.floods = Floods()
         self._stack = stack
+        self._ends: dict[socket.socket, socket.socket] = {}
         self._listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
-    def connect(self, host: str, data: bytes = b"", timeout_s: float = 30) -> socket.socket:
+    def connect(self, host: str, timeout_s: float = 30) -> socket.socket:
         client = socket.create_connection(self._listener.getsockname(), timeout_s, (host, 0))
         accepted = self._stack.enter_context(self._listener.accept()[0])
-        self._stack.enter_context(client).sendall(data)
-        if data:
-            accepted.recv(len(data), socket.MSG_WAITALL)
+        self._ends[self._stack.enter_context(client)] = accepted
         return client
+
+    def send(self, client: socket.socket) -> None:
+        client.sendall(LARGE)
+        self._ends[client].recv(len(LARGE), socket.MSG_WAITALL)
 
     def check(self, now_s: float = 0) -> None:
         asyncio.run(self.floods.check(self._listener.getsockname()[1], now_s))
@@ -46,22 +49,36 @@ def is_closed(client: socket.socket) -> bool:
 
 
 def test_bytes_count_only_for_connections_that_never_had_credentials(port: Port):
-    stranger, accepted, revoked, undecided = (port.connect(f"127.0.0.{n}", LARGE) for n in (2, 2, 3, 4))
+    clients = stranger, accepted, revoked, undecided = [port.connect(f"127.0.0.{n}") for n in (2, 2, 3, 4)]
     port.floods.accept(peer(accepted))
     port.floods.accept(peer(revoked))
     port.floods.refuse(peer(revoked))
     port.floods.begin(peer(undecided))
+    port.check()
 
-    for _ in range(10):
-        port.floods.accept(peer(accepted))
-        port.check()
-    for _ in range(STALLED_CHECKS):
-        assert not is_closed(stranger), "its first call may wait behind those of others"
+    for _ in range(STRIKES):
+        assert not is_closed(stranger)
+        for client in clients:
+            port.send(client)
         port.check()
 
     assert stranger.recv(1) == b""
     assert not any(map(is_closed, (accepted, revoked, undecided)))
-    port.connect("127.0.0.2")  # one large request with a wrong token blocks no host
+    port.connect("127.0.0.2")  # a first flood blocks no host
+
+
+@pytest.mark.parametrize("case", ["the port is busy", "one large request", "rare requests"])
+def test_an_honest_client_whose_call_waits_or_is_refused_is_no_flood(port: Port, case: str):
+    client = port.connect("127.0.0.2")
+
+    for number in range(3 * STRIKES):
+        if case == "the port is busy":
+            port.floods.accept("ipv4:127.0.0.3:1")
+        if case != "one large request" or number == 0:
+            port.send(client)
+        port.check(number * WINDOW_S * (case == "rare requests"))
+
+    assert not is_closed(client)
 
 
 def test_the_host_with_the_most_refusals_is_blocked_for_a_while_at_its_second_flood(port: Port):
