@@ -171,7 +171,15 @@ def test_a_host_that_floods_a_port_without_credentials_is_blocked(
             with suppress(ConnectionError, ssl.SSLError):
                 connection = context.wrap_socket(plain)
                 connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(4, 1, 0) + flood)
-                read_to_end(connection)
+                with connection:
+                    for _ in range(0 if makes_calls else 200):  # only a host that keeps sending is a flood
+                        connection.sendall(flood)
+                        connection.settimeout(0.05)
+                        with suppress(TimeoutError):
+                            connection.recv(1 << 16)
+                        connection.settimeout(TIMEOUT_S)
+                    if makes_calls:
+                        read_to_end(connection)
         return False
 
     eventually(is_blocked)
