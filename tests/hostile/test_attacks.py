@@ -173,7 +173,7 @@ def test_a_host_that_floods_a_port_without_credentials_is_blocked(
                 connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(4, 1, 0) + flood)
                 with connection:
                     for _ in range(0 if makes_calls else 200):  # only a host that keeps sending is a flood
-                        connection.sendall(flood)
+                        connection.sendall(flood * 20)
                         connection.settimeout(0.05)
                         with suppress(TimeoutError):
                             connection.recv(1 << 16)
