@@ -938,3 +938,8 @@ def test_exceptions_keep_their_slots():
             self.code = code
 
     assert pickle.loads(calls.dumps(Coded(7))).code == 7
+
+
+def test_new_objects_do_not_become_one_sentinel():
+    token = object()
+    assert pickle.loads(calls.dumps(token)) is not pickle.loads(calls.dumps(token))

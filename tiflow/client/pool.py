@@ -6,7 +6,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import Executor, Future
 from functools import partial
 from itertools import islice
@@ -125,7 +125,7 @@ class PoolExecutor(Executor):
             raise ValueError("chunksize must be >= 1.")
         end_s = None if timeout is None else timeout + time.monotonic()
         rows = zip(*iterables, strict=False)
-        may_change = not all(isinstance(iterable, Sequence) for iterable in iterables)
+        may_change = not all(isinstance(iterable, Sized) for iterable in iterables)
         submit = partial(self._job.submit, wanted=False, may_change=may_change)
         if chunksize == 1:
             return _results(submit(fn, ((row, {}) for row in rows)), end_s)

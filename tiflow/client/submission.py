@@ -6,7 +6,7 @@ import os
 import site
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from itertools import islice, starmap
 from pathlib import Path
 from typing import Any
@@ -67,7 +67,7 @@ def python_work(
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     is_complete, source = isinstance(items, Sequence), iter(items)
-    name, pickled, own_path = _reference(function, may_change=not is_complete)
+    name, pickled, own_path = _reference(function, may_change=not isinstance(items, Sized))
     dump = pickled.dump_item if pickled else lambda item: pickler.dump_for_call(item)[0]
     by_value = pickled is not None
     blocks: list[bytes] = []

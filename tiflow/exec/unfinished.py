@@ -5,17 +5,20 @@ import fcntl
 import gc
 import io
 import os
+import select
 import stat
 import sys
 import threading
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from itertools import count, filterfalse, islice
 from typing import Any
 from weakref import WeakSet
 
 from tiflow.spec.python.exiting import BUFFERS, open_files
 
+WATCHED = 8  #: free descriptors; a task that uses more for a while is noticed at the next search
 #: the running threads; `threading.enumerate` would slow down short tasks
 threads: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
 #: modules whose threads also wait for further work; joblib uses the second one
@@ -48,20 +51,26 @@ class Files:
         self._own = set(self._descriptors)
         self._files: WeakSet[Any] = WeakSet()
         self._count = 0  #: of the files that the last search found
-        self._has_opened = False  #: since the last search, which takes longer than a short task
-        sys.addaudithook(self._on_event)
+        self._watch_free_descriptors()
 
-    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and arguments[2] & os.O_ACCMODE:
-            self._has_opened = True
+    def _watch_free_descriptors(self) -> None:
+        """A new file gets the lowest free descriptor, so one system call shows whether a task has left one open."""
+        self._watched = select.poll()
+        for fd in islice(filterfalse(_is_open, count()), WATCHED):
+            self._watched.register(fd)
+        self._all_free = self._watched.poll(0)
 
-    def flush(self, *, may_have_raised: bool) -> None:
-        """Flush the files after a task. Raises OSError."""
-        if self._has_opened:
-            self._has_opened = False
+    def flush(self, *, search: bool, may_have_raised: bool) -> None:
+        """Flush the files after a task. `search`: look for new ones even without a sign of them, which takes longer
+        than a short task. Raises OSError."""
+        has_changed = self._watched.poll(0) != self._all_free
+        if search or has_changed or (self._count and self._has_closed()):
             if may_have_raised and not _written_files() <= self._descriptors:
                 gc.collect()  # a traceback may hold a file; closing that later would damage the file of a retry
+            before = self._descriptors
             self._search()
+            if has_changed or self._descriptors != before:
+                self._watch_free_descriptors()
         for file in list(self._files) if self._count else ():
             try:
                 file.flush()
@@ -72,14 +81,21 @@ class Files:
         descriptors = _written_files()
         if descriptors == self._own:
             self._files.clear()
-        elif descriptors != self._descriptors or len(self._files) != self._count or self._has_closed():
+        elif descriptors != self._descriptors or self._has_closed():
             numbers = {fd for fd, _ in descriptors - self._own}
             self._files = WeakSet(file for file in open_files() if _descriptor(file) in numbers)
         self._descriptors, self._count = descriptors, len(self._files)
 
     def _has_closed(self) -> bool:
         """Whether a file was closed: it may have been opened again, with the same descriptor."""
-        return any(_descriptor(file) < 0 for file in self._files)
+        return len(self._files) != self._count or any(_descriptor(file) < 0 for file in self._files)
+
+
+def _is_open(fd: int) -> bool:
+    try:
+        return fcntl.fcntl(fd, fcntl.F_GETFD) >= 0
+    except OSError:
+        return False
 
 
 def _descriptor(file: Any) -> int:

@@ -243,7 +243,8 @@ class Worker:
             has_files = not is_intact or work_dir.go_back() or has_outputs
             notify = index != last and boot_ns() >= notify_ns
             try:
-                self._files.flush(may_have_raised=is_pool or result.result is None)
+                search = has_files or notify or index == last or count == 1
+                self._files.flush(search=search, may_have_raised=is_pool or result.result is None)
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
             if has_files:

@@ -369,6 +369,7 @@ def compress(_):
     gc.disable()
     file = gzip.open(HERE / "partial.gz", "wt")
     file.write("partial")
+    FILES.append(gzip.open(HERE / "held.gz", "wt"))
     raise (cycle := OSError(os.getpid()))
 
 def pooled(_):
@@ -459,10 +460,12 @@ async def test_the_files_of_short_and_of_failed_tasks_are_written_when_they_end(
     await leader.until(lambda: len(leader.ends()) == 42)
 
     assert set((tasks / "parts").read_text().split()) == {str(i) for i in range(40)}
-    (tasks / "partial.gz").write_bytes(b"of a retry")
+    retried = [tasks / "partial.gz", tasks / "held.gz"]
+    for file in retried:
+        file.write_bytes(b"of a retry")
     leader.send(ended=pb.Ended(job_uids=[2]))
     await eventually(lambda: not alive(int(leader.ends()[2, 0].error.removeprefix("OSError: "))))
-    assert (tasks / "partial.gz").read_bytes() == b"of a retry"
+    assert [file.read_bytes() for file in retried] == [b"of a retry"] * 2
 
 
 async def test_a_task_does_not_wait_for_the_idle_thread_of_joblib(start, leader, endings):

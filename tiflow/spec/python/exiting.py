@@ -3,9 +3,11 @@ the process that this one was forked from."""
 
 import _io
 import atexit
+import fcntl
 import gc
 import io
 import os
+import stat
 import sys
 import threading
 from contextlib import suppress
@@ -52,6 +54,7 @@ def _close_files() -> None:
     for file in sorted(open_files(), key=lambda file: (type(file) is not io.TextIOWrapper, type(file) in BUFFERS)):
         try:
             is_needed = type(file) is not io.FileIO and file.writable() and file.fileno() > 2
+            is_needed = is_needed and not _is_overwritten(file)
         except Exception:  # noqa: BLE001  it is closed, or only in memory
             continue
         try:
@@ -59,3 +62,13 @@ def _close_files() -> None:
                 file.close()
         except Exception as error:  # noqa: BLE001  the other files must be closed, too
             sys.stderr.write(f"tiflow: a file cannot be closed: {describe(error)}\n")
+
+
+def _is_overwritten(file: Any) -> bool:
+    """Whether another process has written the file below a layer such as gzip, for example the retry of a task that
+    has left it open. A trailer would damage it."""
+    if type(file.buffer if type(file) is io.TextIOWrapper else file) in BUFFERS:
+        return False
+    status = os.fstat(fd := file.fileno())
+    appends = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
+    return stat.S_ISREG(status.st_mode) and not appends and os.lseek(fd, 0, os.SEEK_CUR) != status.st_size

@@ -53,7 +53,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._classes: list[type] = []  #: all that were pickled, also by name
         self._names: set[str] = set()  #: those of `_LOOK_UP` and `_SUBCLASSES` that functions of the script use
         self._has_sent_globals = False
-        self._sentinels = 0
+        self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
 
     def continue_from(self, first: "Pickler") -> None:
@@ -70,6 +70,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def dump_for_call(self, value: object) -> None:
         """Pickle a value, and then what its code can find without naming it, for `script.Loader`."""
+        self._searches_left = SENTINELS_MAX
         self.dump(value)
         while _SUBCLASSES in self._names and self._classes:
             bases, self._classes = [cls for cls in self._classes if cls is not object], []
@@ -88,9 +89,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._classes.append(obj)
             return self._reduce_definition(obj, vars(obj), super().reducer_override(obj))
         if kind is object:
-            self._sentinels += 1
-            is_sought = self._sentinels <= SENTINELS_MAX or self._is_variable(obj)
-            return singletons.reduce_sentinel(obj) if is_sought else NotImplemented
+            if self._is_variable(obj):
+                return singletons.reduce_by_name(obj) or singletons.reduce_once(obj)
+            self._searches_left -= 1
+            return (self._searches_left >= 0 and singletons.reduce_by_name(obj)) or NotImplemented
         if kind in reducers.LOCAL and self._is_variable(obj):
             return reducers.local(obj)
         if issubclass(kind, ModuleType) and vars(obj) is self._main:
@@ -146,7 +148,7 @@ class Probe(Pickler):
 
     def __init__(self, value: object) -> None:
         super().__init__(file := io.BytesIO())
-        self._is_whole = True
+        self._is_whole, self._searches_left = True, SENTINELS_MAX
         self.dump(value)
         self.pickled = file.getvalue() if self._is_whole else None
 

@@ -56,9 +56,14 @@ def _is_plain(kind: type) -> bool:
     return kind is not object and all(getattr(kind, name) is getattr(object, name) for name in methods)
 
 
-def reduce_sentinel(obj: object) -> Reduced:
-    """Reduce an `object()` to its name in a module, or else to one for each worker process."""
-    return (_import, found) if (found := _find(obj)) else (_sentinel, (id(obj),))
+def reduce_by_name(obj: object) -> Reduced | None:
+    """Reduce an `object()` to its name in a module, if it has one."""
+    return (_import, found) if (found := _find(obj)) else None
+
+
+def reduce_once(obj: object) -> Reduced:
+    """Reduce an `object()` in a variable, whose id is not reused soon, to one for each worker process."""
+    return _sentinel, (id(obj),)
 
 
 @lru_cache(maxsize=1_024)
