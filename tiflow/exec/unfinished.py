@@ -51,34 +51,31 @@ class Files:
         self._own = set(self._descriptors)
         self._files: WeakSet[Any] = WeakSet()
         self._count = 0  #: of the files that the last search found
-        self._watch_free_descriptors()
-
-    def _watch_free_descriptors(self) -> None:
-        """A new file gets the lowest free descriptor, so one system call shows whether a task has left one open."""
         self._watched = select.poll()
+        self._all_free: list[tuple[int, int]] = []
+
+    def watch(self) -> None:
+        """Call this before the first task. A new file gets the lowest free descriptor, so one system call shows
+        whether tasks have left anything open."""
         for fd in islice(filterfalse(_is_open, count()), WATCHED):
             self._watched.register(fd)
         self._all_free = self._watched.poll(0)
 
     def flush(self, *, search: bool, may_have_raised: bool) -> None:
-        """Flush the files after a task. `search`: look for new ones even without a sign of them, which takes longer
-        than a short task. Raises OSError."""
-        has_changed = self._watched.poll(0) != self._all_free
-        if search or has_changed or (self._count and self._has_closed()):
-            if may_have_raised and not _written_files() <= self._descriptors:
+        """Flush the files after a task. `search`: look for new ones even if nothing seems to be open, which takes
+        longer than a short task. Raises OSError."""
+        if search or self._count or self._watched.poll(0) != self._all_free:
+            descriptors = _written_files()
+            if may_have_raised and not descriptors <= self._descriptors:
                 gc.collect()  # a traceback may hold a file; closing that later would damage the file of a retry
-            before = self._descriptors
-            self._search()
-            if has_changed or self._descriptors != before:
-                self._watch_free_descriptors()
+            self._search(descriptors)
         for file in list(self._files) if self._count else ():
             try:
                 file.flush()
             except ValueError:  # closed
                 self._files.discard(file)
 
-    def _search(self) -> None:
-        descriptors = _written_files()
+    def _search(self, descriptors: set[tuple[int, int]]) -> None:
         if descriptors == self._own:
             self._files.clear()
         elif descriptors != self._descriptors or self._has_closed():

@@ -292,6 +292,7 @@ class Worker:
             self._work_dir = WorkDirectory(self._settings.work_dir, batch.spec.directory)
             if batch.spec.limits != _UNLIMITED:
                 apply_limits(batch.spec.limits, self._settings.cgroup)
+            self._files.watch()
         self._meter.begin()
         for name, value in batch.variables.items():
             _set_variable(name.encode(), value.encode())

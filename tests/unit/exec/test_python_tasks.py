@@ -362,8 +362,11 @@ def close_all(i):
 def part(index, parts={}):
     if index == 40:
         os._exit(1)
+    if index % 2:  # the new file gets the descriptor of this one
+        parts.pop("read").close()
     parts[index] = open(HERE / "parts", "a")
     parts[index].write(f"{index} ")
+    parts["read"] = open(__file__)
 
 def compress(_):
     gc.disable()
