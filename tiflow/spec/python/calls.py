@@ -75,7 +75,7 @@ class PickledFunction:
         if self._data_ids is None:
             self._data_ids = self._first.data_ids()
         probe = pickler.Probe(item)  # referring to the function takes time for each of its objects
-        if self._data_ids.isdisjoint(probe.data_ids()):
+        if self._data_ids.isdisjoint(probe.memo.copy()):
             return probe.pickled or pickler.dump_for_call(item, self._first)[0]
         is_outdated = self._may_change and pickler.dump_for_call(self._function)[0] != self.pickled
         return pickler.dump_for_call(item, None if is_outdated else self._first)[0]
