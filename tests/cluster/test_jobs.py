@@ -78,7 +78,7 @@ def test_a_command_runs_once_per_index_and_its_output_can_be_read(cluster: Clust
 def test_the_documented_groups_of_tasks_run_in_order(cluster: Cluster, tmp_path: Path):
     page = (REPOSITORY / "docs/job-files.md").read_text()
     groups = re.findall(r"```toml\n(\[\[group\]\].*?)```", page, re.DOTALL)[0]
-    for name in ("a.png", "b.png"):
+    for name in ("cat.png", "dog.png"):
         (tmp_path / name).write_text(name)
     (tmp_path / "convert").write_text('cp "$1" "$4"\n')  # without "#!": any shell runs it
     (tmp_path / "convert").chmod(0o755)

@@ -280,6 +280,9 @@ class PlainGroup(Group):
         return self.machine(name, [other for other in self.names if other != name], conf)
 
     def _close(self, name, core):
+        # the library leaves a partly received snapshot open, and the warning would fail a later test
+        if incoming := core._SyncObj__serializer._Serializer__incomingTransmissionFile:
+            incoming.close()
         journal = core._SyncObj__raftLog
         if isinstance(journal, FileJournal):
             journal._destroy()
