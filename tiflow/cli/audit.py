@@ -4,7 +4,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_json, print_table
+from tiflow.cli.command import CommandGroup
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, local_time, print_data, print_record, print_table, shows_data
 
 if TYPE_CHECKING:
     from tiflow.security.audit import AuditLine
@@ -12,13 +14,12 @@ if TYPE_CHECKING:
 SINCE_MS_MAX = 3_650 * 86_400_000
 
 
-@click.group(invoke_without_command=True)
+@click.group(invoke_without_command=True, cls=CommandGroup)
 @click.option("--by", default="", metavar="NAME", help="Only calls of this caller.")
 @click.option("--project", default="", metavar="NAME", help="Only calls about this project.")
 @click.option("--refused", is_flag=True, help="Only calls that were not allowed.")
 @click.option("--since", default="1d", metavar="DURATION", help="Only recent calls. Default: 1d.")
 @click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Newest lines. Default: 100; 0: all.")
-@client_options
 @click.pass_context
 def audit(
     ctx: click.Context,
@@ -27,8 +28,6 @@ def audit(
     refused: bool,
     since: str,
     limit: int,
-    master_addrs: str | None,
-    as_json: bool,
 ) -> None:
     """Show the audit logs of all masters, the oldest line first.
 
@@ -41,16 +40,14 @@ def audit(
       tiflow audit verify
     """
     if ctx.invoked_subcommand is not None:
-        ctx.obj["master_addrs"] = master_addrs or ctx.obj["master_addrs"]
         return
     from tiflow.values import parse_duration_ms
 
     since_s = parse_duration_ms(since, "--since", 1, SINCE_MS_MAX) / 1_000
-    with connect(master_addrs) as client:
-        lines = client.audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
-    if as_json:
+    lines = connect().audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)
+    if shows_data():
         for line in lines:
-            print_json(line)
+            print_record(line, line.object)
     else:
         print_table(("TIME", "BY", "FROM", "METHOD", "OBJECT", "PROJECT", "OUTCOME"), map(_row, lines))
     if 0 < limit == len(lines):
@@ -60,18 +57,14 @@ def audit(
 
 
 @audit.command()
-@client_options
-def verify(master_addrs: str | None, as_json: bool) -> int:
+def verify() -> int:
     """Check that no line was changed, removed or inserted. Exit with 1 otherwise.
 
     \b
     Example: tiflow audit verify
     """
-    with connect(master_addrs) as client:
-        checks = client.audit.verify()
-    if as_json:
-        print_json(checks)
-    else:
+    checks = connect().audit.verify()
+    if not print_data(checks):
         rows = ((one.master, one.lines, one.head[:16] or "-", "; ".join(one.problems) or "intact") for one in checks)
         print_table(("MASTER", "LINES", "LAST HASH", "STATE"), rows)
     return int(any(one.problems for one in checks))
@@ -81,7 +74,7 @@ def _row(line: "AuditLine") -> list[str]:
     who = line.principal if line.kind == "user" else f"{line.kind} {line.principal}".strip()
     outcome = line.outcome + f" ({line.count} times)" * (line.count > 1)
     cells = (
-        f"{line.time.astimezone():%Y-%m-%d %H:%M:%S}",
+        local_time(int(line.time.timestamp() * 1_000))[:19],
         who,
         line.peer,
         line.method,

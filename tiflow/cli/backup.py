@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import echo, print_fields, print_json
+from tiflow.cli.command import command
+from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import AUTH_REQUIRED, write_file
 from tiflow.terminal import size
@@ -19,11 +20,10 @@ if TYPE_CHECKING:
     from tiflow.sched.state import State
 
 
-@click.command()
+@command(local=True)
 @click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def backup(data_dir: Path, file: Path, *, as_json: bool) -> None:
+def backup(data_dir: Path, file: Path) -> None:
     """Back up the stopped master of DATA-DIR to FILE.
 
     To keep every acknowledged change, stop all masters and back up a majority of them.
@@ -33,10 +33,10 @@ def backup(data_dir: Path, file: Path, *, as_json: bool) -> None:
     """
     from tiflow.master.storage import backup_file
 
-    save(backup_file.parts_of_member(data_dir / "raft"), file, as_json)
+    save(backup_file.parts_of_member(data_dir / "raft"), file)
 
 
-def save(parts: Iterable[bytes], file: Path, as_json: bool) -> None:
+def save(parts: Iterable[bytes], file: Path) -> None:
     """Write a backup, and show what it contains."""
     from tiflow.master.storage import backup_file
 
@@ -47,13 +47,12 @@ def save(parts: Iterable[bytes], file: Path, as_json: bool) -> None:
         if lacking := made.lacks():
             found["archive_and_checkpoints"] = "incomplete"
             echo(f"warning: {file} lacks {lacking}; only other masters or older backups can have them", err=True)
-    show_facts(found, as_json)
+    show_facts(found)
 
 
-@click.command()
+@command(local=True)
 @click.argument("source", metavar="FILE")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def verify(source: str, *, as_json: bool) -> None:
+def verify(source: str) -> None:
     """Restore a backup into a scratch directory below $TMPDIR, and compare the two.
 
     FILE may be a URL. For the directory of scheduled backups, the newest one is checked. No cluster is needed.
@@ -66,7 +65,7 @@ def verify(source: str, *, as_json: bool) -> None:
     with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
         restored, archived = backup_file.verify(file, Path(scratch))
         found = {"file": file.name, "size": file.stat().st_size} | facts(restored.backup, restored.state)
-    show_facts(found | {"archived_jobs": archived, "result": "ok"}, as_json)
+    show_facts(found | {"archived_jobs": archived, "result": "ok"})
 
 
 @contextmanager
@@ -98,7 +97,7 @@ def _disk_errors(path: Path | str) -> Iterator[None]:
         raise FailedPrecondition(f"{path}: cannot be written ({error.strerror or error})") from None
 
 
-@click.command()
+@command(local=True)
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
 @click.option(
     "--data-dir",
@@ -116,7 +115,6 @@ def _disk_errors(path: Path | str) -> Iterator[None]:
 )
 @click.option("--name", help="Name of a single master. Default: the advertise address.")
 @click.option("--allow-loss", is_flag=True, help="Accept backups of a minority, or incomplete ones.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def restore(
     files: tuple[str, ...],
     data_dir: Path,
@@ -125,7 +123,6 @@ def restore(
     name: str | None,
     *,
     allow_loss: bool,
-    as_json: bool,
 ) -> None:
     """Create the data directory of a new master from backups.
 
@@ -155,7 +152,7 @@ def restore(
         write_file(data_dir / AUTH_REQUIRED, b"")
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
-    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost, as_json)
+    show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost)
     keys = "secret-keys/, to read the secrets of jobs, and " * bool(made.state.access.secrets)
     echo(f"a backup has no keys: copy {keys}tls/, if the old master had its own CA, into {data_dir}", err=True)
 
@@ -174,9 +171,8 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
     }
 
 
-def show_facts(facts: dict[str, Any], as_json: bool) -> None:
-    if as_json:
-        print_json(facts)
+def show_facts(facts: dict[str, Any]) -> None:
+    if print_data(facts):
         return
     shown = facts | ({"size": size(facts["size"])} if "size" in facts else {})
     print_fields((name.replace("_", " "), str(value)) for name, value in shown.items())

@@ -4,12 +4,14 @@ from pathlib import Path
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_fields, print_json
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.token import ROLE, projects_option
 from tiflow.errors import InvalidArgument
 
 
-@click.group()
+@click.group(cls=Group)
 def cert() -> None:
     """Create and revoke TLS certificates.
 
@@ -23,13 +25,12 @@ def cert() -> None:
     """
 
 
-@cert.command()
+@cert.command(local=True)
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.option(
     "--days", default=3_650, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 3650."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def ca(directory: Path, days: int, *, as_json: bool) -> None:
+def ca(directory: Path, days: int) -> None:
     """Create a certificate authority.
 
     Writes DIRECTORY/ca.pem and its private key, ca-key.pem.
@@ -39,10 +40,10 @@ def ca(directory: Path, days: int, *, as_json: bool) -> None:
     """
     from tiflow.rpc import certificates
 
-    _show({"ca_path": str(certificates.create_authority(directory, days))}, as_json)
+    _show({"ca_path": str(certificates.create_authority(directory, days))})
 
 
-@cert.command()
+@cert.command(local=True)
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.argument("name")
 @click.option("--kind", type=click.Choice(("master", "executor", "user")), default="user", help="Default: user.")
@@ -65,7 +66,6 @@ def ca(directory: Path, days: int, *, as_json: bool) -> None:
     metavar="N",
     help="For a name that was revoked: the number that `tiflow cert revoke` has printed.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def issue(
     directory: Path,
     name: str,
@@ -76,8 +76,6 @@ def issue(
     hosts: tuple[str, ...],
     days: int,
     after_revocation: int | None,
-    *,
-    as_json: bool,
 ) -> None:
     """Issue a certificate.
 
@@ -104,13 +102,12 @@ def issue(
         kind, name, role or "", projects, issued_at_ms=after_revocation + 1 if after_revocation else 0
     )
     paths = certificates.issue(directory, principal, hosts, days, cluster)
-    _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path}, as_json)
+    _show({"ca_path": paths.ca_path, "cert_path": paths.cert_path, "key_path": paths.key_path})
 
 
 @cert.command()
 @click.argument("name")
-@client_options
-def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
+def revoke(name: str) -> None:
     """Revoke the certificates of a user or an executor.
 
     Its open streams end, and the tasks of an executor run elsewhere. A new certificate for the name needs the number
@@ -119,26 +116,22 @@ def revoke(name: str, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow cert revoke e7
     """
-    with connect(master_addrs) as client:
-        tokens = [
-            one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
-        ]
-        is_executor = name in {one.name for one in client.executors()}
-        number = client.revoke_certificates(name)
+    client = connect()
+    tokens = [
+        one.id for one in client.tokens.list() if (one.name, one.state) == (name, "valid") and one.role != "join"
+    ]
+    is_executor = name in {one.name for one in client.executors()}
+    number = client.revoke_certificates(name)
     for id in tokens:
         echo(f"warning: {name} still has a valid token; `tiflow token revoke {id}` revokes it", err=True)
     if not (is_executor or tokens):
         echo(f"warning: no executor has the name {name}; if it is that of a user, check its spelling", err=True)
-    if as_json:
-        print_json({"name": name, "revocation": number})
-    else:
+    if not print_data({"name": name, "revocation": number}):
         echo(
             f"all certificates of {name} are revoked; a new one needs `tiflow cert issue --after-revocation {number}`"
         )
 
 
-def _show(paths: dict[str, str], as_json: bool) -> None:
-    if as_json:
-        print_json(paths)
-    else:
+def _show(paths: dict[str, str]) -> None:
+    if not print_data(paths):
         print_fields((name.replace("_", "-"), path) for name, path in paths.items())

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.cli.backup import restore, save, verify
-from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
+from tiflow.cli.command import Command, Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.spec.health import diagnose
 
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 ELECTION_S = 2.0  #: how long `status` waits if no master is the leader
 
 
-@click.group()
+@click.group(cls=Group)
 def cluster() -> None:
     """Show the state of the cluster; back it up.
 
@@ -27,9 +29,8 @@ def cluster() -> None:
     """
 
 
-@cluster.command()
-@client_options
-def status(master_addrs: str | None, as_json: bool) -> int:
+@cluster.command(reads=True)
+def status() -> int:
     """Show the state of the cluster. The exit code is 1 if the cluster cannot schedule.
 
     "behind" is the number of revisions that the metadata database lacks. Scheduling does not need the database, and
@@ -38,10 +39,9 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     \b
     Example: tiflow cluster status --master-addrs ip0:10240
     """
-    info = _ask_status(master_addrs)
+    info = _ask_status()
     trouble = diagnose(info.masters) or ("the leader does not answer; retry" if info.jobs is None else "")
-    if as_json:
-        print_json({"healthy": not trouble, "trouble": trouble, "cluster": info})
+    if print_data({"healthy": not trouble, "trouble": trouble, "cluster": info}):
         return 1 if trouble else 0
     _show(info)
     if trouble:
@@ -49,20 +49,20 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     return 1 if trouble else 0
 
 
-def _ask_status(master_addrs: str | None) -> "ClusterInfo":
+def _ask_status() -> "ClusterInfo":
     from tiflow.spec.views import ClusterInfo
 
-    with connect(master_addrs) as client:
-        masters = client.raft_status()
-        if any(master.role == "leader" for master in masters):
-            return client.cluster_status()
-    # an election may be about to end, or only the master that has answered is cut off from the leader
-    with suppress(Unavailable), connect(master_addrs, ELECTION_S) as client:
+    client = connect()
+    masters = client.raft_status()
+    if any(master.role == "leader" for master in masters):
         return client.cluster_status()
+    # an election may be about to end, or only the master that has answered is cut off from the leader
+    with suppress(Unavailable):
+        return connect(ELECTION_S).cluster_status()
     return ClusterInfo(masters=masters)
 
 
-class _BackupCommand(click.Command):
+class _BackupCommand(Command):
     """`backup FILE`, or `backup verify FILE`."""
 
     def make_context(self, info_name: str | None, args: list[str], *more: Any, **extra: Any) -> click.Context:
@@ -73,8 +73,7 @@ class _BackupCommand(click.Command):
 
 @cluster.command(cls=_BackupCommand)
 @click.argument("file", type=click.Path(path_type=Path))
-@client_options
-def backup(file: Path, master_addrs: str | None, as_json: bool) -> None:
+def backup(file: Path) -> None:
     """Back up the running cluster to FILE.
 
     The backup contains jobs, schedules, projects and executors, and also archived jobs and checkpoints, unless these
@@ -87,13 +86,11 @@ def backup(file: Path, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow cluster backup tiflow-$(date +%F).backup
     """
-    with connect(master_addrs) as client:
-        save(client.backup(), file, as_json)
+    save(connect().backup(), file)
 
 
 @cluster.command("finalize-upgrade")
-@client_options
-def finalize_upgrade(master_addrs: str | None, as_json: bool) -> None:
+def finalize_upgrade() -> None:
     """Finalize an upgrade: enable the new features. Masters can no longer go back to the previous release.
 
     All masters must be running the new release. Without this command, the upgrade is finalized after [raft]
@@ -102,17 +99,13 @@ def finalize_upgrade(master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow cluster finalize-upgrade
     """
-    with connect(master_addrs) as client:
-        format = client.finalize_upgrade()
-    if as_json:
-        print_json({"format": format})
-    else:
+    format = connect().finalize_upgrade()
+    if not print_data({"format": format}):
         echo(f"the upgrade is final: the cluster uses format {format}")
 
 
 @cluster.command("require-auth")
-@client_options
-def require_auth(master_addrs: str | None, as_json: bool) -> None:
+def require_auth() -> None:
     """Refuse callers without a token or a renewed certificate.
 
     A cluster of a release without roles accepts them until this command, which cannot be undone. A new cluster does
@@ -121,11 +114,8 @@ def require_auth(master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow cluster require-auth
     """
-    with connect(master_addrs) as client:
-        client.require_auth()
-    if as_json:
-        print_json({"auth": "required"})
-    else:
+    connect().require_auth()
+    if not print_data({"auth": "required"}):
         echo("each caller now needs a token or a certificate with a role")
 
 
@@ -135,8 +125,7 @@ cluster.add_command(restore)
 @cluster.command()
 @click.argument("duration")
 @click.option("--new-masters", metavar="HOST:PORT,...", multiple=True, help="Addresses of the future masters.")
-@client_options
-def hold(duration: str, new_masters: tuple[str, ...], master_addrs: str | None, as_json: bool) -> int:
+def hold(duration: str, new_masters: tuple[str, ...]) -> int:
     """Keep tasks running while all masters are stopped.
 
     For DURATION (at most 1h), executors keep their tasks without a leader, and no master places them elsewhere, even
@@ -152,11 +141,8 @@ def hold(duration: str, new_masters: tuple[str, ...], master_addrs: str | None, 
     duration_ms = parse_duration_ms(duration, "DURATION")
     if not HOLD_MS_MIN <= duration_ms <= HOLD_MS_MAX:
         raise InvalidArgument(f"DURATION = {duration}: must be between 1s and 1h")
-    with connect(master_addrs) as client:
-        info = client.hold(duration_ms / 1_000, new_masters=new_masters)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().hold(duration_ms / 1_000, new_masters=new_masters)
+    if not print_data(info):
         print_fields(_hold_fields(info))
     return 1 if info.unconfirmed else 0
 
@@ -202,7 +188,7 @@ def _show(info: "ClusterInfo") -> None:
             ("database", database.url),
             ("error", database.error),
             ("note", database.note),
-            ("last backup", ago(database.backup_at_ms) if database.backup_at_ms else ""),
+            ("last backup", when(database.backup_at_ms) if database.backup_at_ms else ""),
             ("backup failed", database.backup_error),
         ]
     )

@@ -5,7 +5,8 @@ import platform
 import click
 
 from tiflow import __version__
-from tiflow.cli.common import echo, print_json
+from tiflow.cli.command import command
+from tiflow.cli.output import echo, print_data
 
 
 @click.command()
@@ -27,11 +28,8 @@ def completion(shell: str) -> None:
     echo(kind(cli, {}, "tiflow", "_TIFLOW_COMPLETE").source(), indent=0)
 
 
-@click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def version(as_json: bool) -> None:
+@command(local=True)
+def version() -> None:
     """Print the versions of tiflow and of Python."""
-    if as_json:
-        print_json({"tiflow": __version__, "python": platform.python_version()})
-    else:
+    if not print_data({"tiflow": __version__, "python": platform.python_version()}):
         echo(f"tiflow {__version__} (Python {platform.python_version()})")

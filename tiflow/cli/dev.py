@@ -23,7 +23,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.common import echo, print_json, print_table
+from tiflow.cli.command import command
+from tiflow.cli.output import echo, print_data, print_table
 from tiflow.client.addresses import DEFAULT_ADDRESS, dev_addresses_path
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
@@ -47,7 +48,7 @@ DESCRIPTION = "dev.json"  #: exists while the cluster is running
 LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
 
 
-@click.command()
+@command(local=True)
 @click.option(
     "--data-dir", metavar="DIR", help="Directory for all data. Default: a temporary directory, removed at the end."
 )
@@ -69,7 +70,6 @@ LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
     type=click.Path(exists=True, dir_okay=False),
     help="Settings of all masters, for example [traces]; see conf/master.toml.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print addresses and pids as JSON when the cluster is ready.")
 def dev(
     data_dir: str | None,
     masters: int,
@@ -79,7 +79,6 @@ def dev(
     job_types: str,
     opens: bool,
     master_config: str | None,
-    as_json: bool,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C or SIGTERM, for development and tests.
 
@@ -115,9 +114,7 @@ def dev(
         stack.callback(cluster.remove_tokens)
         cluster.write_tokens()
         _write_json(directory / DESCRIPTION, cluster.describe())
-        if as_json:
-            print_json(cluster.describe())
-        else:
+        if not print_data(cluster.describe()):
             _welcome(cluster)
         if opens:  # some browsers return only when they are closed
             threading.Thread(target=_open_browser, args=((directory / LOGIN_PAGE).as_uri(),), daemon=True).start()

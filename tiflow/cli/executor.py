@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table, span
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_table, span, when
 from tiflow.errors import NotFound, TiflowError
 from tiflow.spec.model import is_automatic
 from tiflow.startup import importing
@@ -22,7 +24,7 @@ POLL_S = 0.2
 SEARCH_S_MAX, SEARCH_JOBS_MAX = 3.0, 1_000  #: limits of the search for results on a drained executor
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=Group, invoke_without_command=True)
 @click.option("--config", metavar="FILE", help="Settings file; see conf/executor.toml for all settings.")
 @click.option("--join", metavar="HOST:PORT,...", multiple=True, help="Addresses of one or more masters.")
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10241.")
@@ -71,8 +73,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
 @executor.command()
 @click.option("--name", required=True, help="Name of the executor.")
 @click.option("--ttl", default="15m", metavar="DURATION", help="Time after which it expires. Default: 15m.")
-@client_options
-def token(name: str, ttl: str, master_addrs: str | None, as_json: bool) -> None:
+def token(name: str, ttl: str) -> None:
     """Print a token with which one executor can join.
 
     The executor creates a key, and gets a certificate that it renews by itself. After that it needs no token.
@@ -85,13 +86,11 @@ def token(name: str, ttl: str, master_addrs: str | None, as_json: bool) -> None:
     """
     from tiflow.cli.token import print_token, ttl_seconds
 
-    with connect(master_addrs) as client:
-        print_token(client.tokens.create_for_executor(name, ttl_s=ttl_seconds(ttl)), as_json)
+    print_token(connect().tokens.create_for_executor(name, ttl_s=ttl_seconds(ttl)))
 
 
-@executor.command(name="list")
-@client_options
-def list_(master_addrs: str | None, as_json: bool) -> None:
+@executor.command(name="list", reads=True)
+def list_() -> None:
     """List executors, including those that are gone.
 
     The labels that name job types and the Python version are only shown with --json.
@@ -99,10 +98,8 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow executor list
     """
-    with connect(master_addrs) as client:
-        executors = client.executors()
-    if as_json:
-        print_json(executors)
+    executors = connect().executors()
+    if print_data(executors):
         return
     print_table(
         ("NAME", "ADDRESS", "STATE", "SLOTS", "TASKS", "RESOURCES", "LABELS", "REGISTERED", "VERSION"),
@@ -115,7 +112,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
                 one.running,
                 ", ".join(_resource(name, amount) for name, amount in one.capacity.items()) or "-",
                 ",".join(f"{key}={value}" for key, value in one.labels.items() if not is_automatic(key)) or "-",
-                ago(one.registered_at_ms or None),
+                when(one.registered_at_ms),
                 one.version,
             )
             for one in executors
@@ -127,8 +124,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--deadline", metavar="DURATION", help="Move tasks that still run after this time, for example 10m.")
 @click.option("--wait", is_flag=True, help="Wait until no task is left on the executor.")
-@client_options
-def drain(name: str, deadline: str | None, wait: bool, master_addrs: str | None, as_json: bool) -> None:
+def drain(name: str, deadline: str | None, wait: bool) -> None:
     """Drain an executor: schedule no new tasks on it.
 
     Running tasks finish, unless there is a deadline: then they get SIGTERM, SIGKILL after their grace period, and run
@@ -149,33 +145,27 @@ def drain(name: str, deadline: str | None, wait: bool, master_addrs: str | None,
     deadline_s = None
     if deadline is not None:
         deadline_s = parse_duration_ms(deadline, "--deadline", 0, TIMEOUT_MS_MAX) / 1_000
-    with connect(master_addrs) as client:
-        info = client.drain(name, deadline_s=deadline_s)
-        while wait and info.running:
-            time.sleep(POLL_S)
-            info = _named(client, info)
-        with suppress(TiflowError):  # the executor is drained anyway
-            _warn_about_results(client, info)
-    if as_json:
-        print_json(info)
-    else:
+    client = connect()
+    info = client.drain(name, deadline_s=deadline_s)
+    while wait and info.running:
+        time.sleep(POLL_S)
+        info = _named(client, info)
+    with suppress(TiflowError):  # the executor is drained anyway
+        _warn_about_results(client, info)
+    if not print_data(info):
         echo(f"executor {info.name} is {_state(info)}; running tasks: {info.running}")
 
 
 @executor.command()
 @click.argument("name")
-@client_options
-def undrain(name: str, master_addrs: str | None, as_json: bool) -> None:
+def undrain(name: str) -> None:
     """Make an executor schedulable again.
 
     \b
     Example: tiflow executor undrain e7
     """
-    with connect(master_addrs) as client:
-        info = client.undrain(name)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().undrain(name)
+    if not print_data(info):
         echo(f"executor {info.name} is {_state(info)}")
 
 

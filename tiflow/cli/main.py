@@ -14,7 +14,8 @@ from typing import Any
 import click
 
 from tiflow import __version__
-from tiflow.cli.common import echo
+from tiflow.cli.command import CommandGroup
+from tiflow.cli.output import echo, print_error
 from tiflow.errors import TiflowError
 
 COMMANDS = {
@@ -38,7 +39,7 @@ COMMANDS = {
 INTERRUPTED, BROKEN_PIPE, BUG = 130, 1, 70
 
 
-class LazyGroup(click.Group):
+class LazyGroup(CommandGroup):
     """A group that imports a command when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -57,21 +58,8 @@ class LazyGroup(click.Group):
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
-@click.option(
-    "--master-addrs",
-    metavar="HOST:PORT,...",
-    envvar="TIFLOW_MASTER_ADDRS",
-    help="Addresses of one or more masters. Default: $TIFLOW_MASTER_ADDRS or 127.0.0.1:10240.",
-)
-@click.option("--token-file", metavar="FILE", help="File with your token. See `tiflow token --help`.")
-@click.option(
-    "--ca-path", metavar="FILE", envvar="TIFLOW_CA_PATH", help="CA certificate of a cluster with TLS (PEM)."
-)
-@click.option("--cert-path", metavar="FILE", envvar="TIFLOW_CERT_PATH", help="Your certificate (PEM).")
-@click.option("--key-path", metavar="FILE", envvar="TIFLOW_KEY_PATH", help="Private key of your certificate (PEM).")
 @click.version_option(__version__, message="%(version)s")
-@click.pass_context
-def cli(ctx: click.Context, /, **connection: str | None) -> None:
+def cli() -> None:
     """tiflow: a highly available distributed task scheduler.
 
     \b
@@ -88,7 +76,6 @@ def cli(ctx: click.Context, /, **connection: str | None) -> None:
       4  already exists               10  not authenticated
       5  not possible in this state   70  bug in tiflow
     """
-    ctx.obj = connection
 
 
 def main(args: Sequence[str] | None = None) -> int:
@@ -106,13 +93,6 @@ def main(args: Sequence[str] | None = None) -> int:
         return 2
     except click.UsageError as error:
         command = error.ctx.command_path if error.ctx is not None else "tiflow"
-        if isinstance(error, click.NoSuchOption) and (name := error.option_name) in (
-            "--token-file",
-            "--ca-path",
-            "--cert-path",
-            "--key-path",
-        ):
-            return _fail(f"{name} goes before the command: `tiflow {name} FILE {command.partition(' ')[2]}`", 2)
         return _fail(f"{error.format_message().rstrip('.')}; see `{command} --help`", 2)
     except click.ClickException as error:
         return _fail(error.format_message(), error.exit_code)
@@ -137,5 +117,5 @@ def main(args: Sequence[str] | None = None) -> int:
 
 
 def _fail(message: str, code: int) -> int:
-    echo(f"tiflow: error: {' '.join(message.split())}", err=True)
+    print_error(message)
     return code

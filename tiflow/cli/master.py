@@ -2,11 +2,12 @@
 
 import click
 
-from tiflow.cli.common import print_json, print_table
+from tiflow.cli.command import command
+from tiflow.cli.output import print_data, print_table
 from tiflow.startup import importing
 
 
-@click.command()
+@command(local=True)
 @click.option("--config", metavar="FILE", help="Settings file; see conf/master.toml for all settings.")
 @click.option("--addr", metavar="HOST:PORT", help="Address to listen on (gRPC). Default: 127.0.0.1:10240.")
 @click.option("--advertise-addr", metavar="HOST:PORT", help="Address at which others reach it. Default: --addr.")
@@ -55,10 +56,7 @@ from tiflow.startup import importing
     help="Restore jobs from the metadata database, after the disks of all masters were lost.",
 )
 @click.option("--print-timings", is_flag=True, help="Print all timeouts that follow from the settings, and exit.")
-@click.option("--json", "as_json", is_flag=True, help="Print the timeouts as JSON.")
-def master(
-    config: str | None, *, restore_from_metadata: bool, print_timings: bool, as_json: bool, **overrides: object
-) -> int:
+def master(config: str | None, *, restore_from_metadata: bool, print_timings: bool, **overrides: object) -> int:
     """Run a master until SIGTERM or Ctrl-C.
 
     \b
@@ -74,9 +72,7 @@ def master(
     settings = load_master(config, **overrides)
     if print_timings:
         rows = timings(settings)
-        if as_json:
-            print_json([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows])
-        else:
+        if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
             print_table(("TIMING", "MS", "MEANING"), rows)
         return 0
     from tiflow import log  # noqa: F401  first

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_fields, print_json
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_fields
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -19,7 +21,7 @@ url_options = (
 )
 
 
-@click.group()
+@click.group(cls=Group)
 def metadata() -> None:
     """Inspect, migrate and move the metadata database.
 
@@ -30,7 +32,7 @@ def metadata() -> None:
     """
 
 
-@metadata.command()
+@metadata.command(local=True)
 @url_options[0]
 @url_options[1]
 @click.option(
@@ -41,8 +43,7 @@ def metadata() -> None:
     help="Version to migrate to. base: remove all tables.",
 )
 @click.option("--sql", is_flag=True, help="Print the SQL statements without executing them.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def migrate(config: str | None, url: str | None, to: str, *, sql: bool, as_json: bool) -> None:
+def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
     """Migrate the tables to a version.
 
     \b
@@ -57,17 +58,14 @@ def migrate(config: str | None, url: str | None, to: str, *, sql: bool, as_json:
             return
         before = schema.migrate(engine, to)
         facts = {"before": before, "version": schema.current(engine)}
-    if as_json:
-        print_json(facts)
-    else:
+    if not print_data(facts):
         print_fields(facts.items())
 
 
-@metadata.command()
+@metadata.command(local=True)
 @url_options[0]
 @url_options[1]
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def status(config: str | None, url: str | None, *, as_json: bool) -> int:
+def status(config: str | None, url: str | None) -> int:
     """Show the version, cluster id and revision of the database. The exit code is 1 if it needs a migration.
 
     \b
@@ -87,9 +85,7 @@ def status(config: str | None, url: str | None, *, as_json: bool) -> int:
         "cluster_id": found[0] if found is not None else "",
         "revision": found[1].revision if found is not None else None,
     }
-    if as_json:
-        print_json(facts)
-    else:
+    if not print_data(facts):
         print_fields((name.replace("_", " "), value) for name, value in facts.items())
     return 0 if version == newest else 1
 
@@ -102,8 +98,7 @@ def status(config: str | None, url: str | None, *, as_json: bool) -> int:
     envvar="TIFLOW_METADATA_URL",
     help="The masters, or an empty MySQL database. Default: $TIFLOW_METADATA_URL (keeps a password out of `ps`).",
 )
-@client_options
-def move(to: str, master_addrs: str | None, as_json: bool) -> None:
+def move(to: str) -> None:
     """Move archived jobs and checkpoints between the masters and a database, while jobs run.
 
     No master has to be restarted. Checkpoints wait during the last step. If the move fails, nothing has changed. It
@@ -113,14 +108,12 @@ def move(to: str, master_addrs: str | None, as_json: bool) -> None:
     Example: tiflow metadata move --to mysql+pymysql://tiflow:secret@db/tiflow
     and back: tiflow metadata move --to masters
     """
-    with connect(master_addrs) as client:
-        client.move_metadata(
-            to, lambda done: echo(f"copied {done.jobs:,} archived jobs, {done.checkpoints:,} checkpoints", err=True)
-        )
-        info = client.cluster_status().metadata
-    if as_json:
-        print_json(info)
-    else:
+    client = connect()
+    client.move_metadata(
+        to, lambda done: echo(f"copied {done.jobs:,} archived jobs, {done.checkpoints:,} checkpoints", err=True)
+    )
+    info = client.cluster_status().metadata
+    if not print_data(info):
         echo(f"archived jobs and checkpoints are {f'in {info.url}' if info.url else 'on the masters'}")
 
 

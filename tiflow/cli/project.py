@@ -4,7 +4,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_json, print_table
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_table
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ProjectInfo
@@ -12,7 +14,7 @@ if TYPE_CHECKING:
 QUOTA = click.IntRange(0, 1_000_000_000)
 
 
-@click.group()
+@click.group(cls=Group)
 def project() -> None:
     """Manage projects: quotas and shares of the slots.
 
@@ -33,15 +35,12 @@ def project() -> None:
 @click.option(
     "--weight", type=click.IntRange(1, 1_000), metavar="W", help="Weight of its share of the slots. Default: 1."
 )
-@client_options
 def set_(
     name: str,
     slots: int | None,
     tasks: int | None,
     jobs: int | None,
     weight: int | None,
-    master_addrs: str | None,
-    as_json: bool,
 ) -> None:
     """Create or change a project. Options that are not given keep their values.
 
@@ -51,58 +50,48 @@ def set_(
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
     """
-    with connect(master_addrs) as client:
-        info = client.projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight)
-    _show([info], info, as_json)
+    info = connect().projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight)
+    _show([info], info)
 
 
-@project.command(name="list")
-@client_options
-def list_(master_addrs: str | None, as_json: bool) -> None:
+@project.command(name="list", reads=True)
+def list_() -> None:
     """List projects with their usage and quotas.
 
     \b
     Example: tiflow project list
     """
-    with connect(master_addrs) as client:
-        projects = client.projects.list()
-    _show(list(projects), projects, as_json)
+    projects = connect().projects.list()
+    _show(list(projects), projects)
 
 
-@project.command()
+@project.command(reads=True)
 @click.argument("name")
-@client_options
-def get(name: str, master_addrs: str | None, as_json: bool) -> None:
+def get(name: str) -> None:
     """Show a project with its usage and quotas.
 
     \b
     Example: tiflow project get research
     """
-    with connect(master_addrs) as client:
-        info = client.projects.get(name)
-    _show([info], info, as_json)
+    info = connect().projects.get(name)
+    _show([info], info)
 
 
 @project.command()
 @click.argument("name")
-@client_options
-def delete(name: str, master_addrs: str | None, as_json: bool) -> None:
+def delete(name: str) -> None:
     """Delete a project whose jobs have all ended. `default` is reset instead.
 
     \b
     Example: tiflow project delete research
     """
-    with connect(master_addrs) as client:
-        client.projects.delete(name)
-    if as_json:
-        print_json({"name": name, "deleted": True})
-    else:
+    connect().projects.delete(name)
+    if not print_data({"name": name, "deleted": True}):
         echo(f"deleted project {name}")
 
 
-def _show(projects: "list[ProjectInfo]", value: object, as_json: bool) -> None:
-    if as_json:
-        print_json(value)
+def _show(projects: "list[ProjectInfo]", value: object) -> None:
+    if print_data(value):
         return
     print_table(
         ("NAME", "WEIGHT", "RUNNING", "MAX RUNNING", "WAITING", "MAX WAITING", "JOBS", "MAX JOBS"),

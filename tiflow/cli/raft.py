@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.backup import backup, restore
-from tiflow.cli.common import client_options, connect, echo, print_json, print_table, span
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_table, span
 from tiflow.cli.raft_log import log
 from tiflow.clock import OFFSET_MS_MAX, show_offset
 from tiflow.spec.health import diagnose, disk_shortage
@@ -16,14 +18,13 @@ if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
 
 
-@click.group()
+@click.group(cls=Group)
 def raft() -> None:
     """Inspect and manage the Raft group of the masters."""
 
 
-@raft.command()
-@client_options
-def status(master_addrs: str | None, as_json: bool) -> int:
+@raft.command(reads=True)
+def status() -> int:
     """Show all masters. The exit code is 1 if the cluster cannot schedule: no quorum, no leader, or a full disk.
 
     \b
@@ -39,12 +40,9 @@ def status(master_addrs: str | None, as_json: bool) -> int:
     """
     from tiflow.rpc.status import reason
 
-    with connect(master_addrs) as client:
-        masters = client.raft_status()
+    masters = connect().raft_status()
     trouble, warnings = diagnose(masters), _clock_warnings(masters)
-    if as_json:
-        print_json({"healthy": not trouble, "trouble": trouble, "warnings": warnings, "masters": masters})
-    else:
+    if not print_data({"healthy": not trouble, "trouble": trouble, "warnings": warnings, "masters": masters}):
         print_table(HEADERS, _rows(masters))
         for master in masters:
             if master.error:
@@ -58,8 +56,7 @@ def status(master_addrs: str | None, as_json: bool) -> int:
 
 @raft.command()
 @click.argument("to", required=False, default="", metavar="[MASTER]")
-@client_options
-def transfer(to: str, master_addrs: str | None, as_json: bool) -> None:
+def transfer(to: str) -> None:
     """Transfer the leadership to another master.
 
     MASTER is a name or an address. Default: the most up-to-date follower.
@@ -68,27 +65,20 @@ def transfer(to: str, master_addrs: str | None, as_json: bool) -> None:
     Example, before the leader's machine is shut down:
       tiflow raft transfer
     """
-    with connect(master_addrs) as client:
-        leader = client.transfer_leadership(to)
-    if as_json:
-        print_json({"leader": leader})
-    else:
+    leader = connect().transfer_leadership(to)
+    if not print_data({"leader": leader}):
         echo(f"{leader} is the leader")
 
 
 @raft.command()
-@client_options
-def snapshot(master_addrs: str | None, as_json: bool) -> None:
+def snapshot() -> None:
     """Write a snapshot on every master and truncate the logs.
 
     \b
     Example: tiflow raft snapshot
     """
-    with connect(master_addrs) as client:
-        indexes = client.raft_snapshot()
-    if as_json:
-        print_json(indexes)
-    else:
+    indexes = connect().raft_snapshot()
+    if not print_data(indexes):
         print_table(("MASTER", "SNAPSHOT INDEX"), list(indexes.items()))
 
 

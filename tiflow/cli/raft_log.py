@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import echo, print_fields, print_json, print_table
+from tiflow.cli.command import command
+from tiflow.cli.output import echo, print_data, print_fields, print_table
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ ROWS_MAX = 100_000
 TERMS_SHOWN = 10
 
 
-@click.command()
+@command(local=True)
 @click.argument("directory", metavar="DATA_DIR", type=click.Path(exists=True, file_okay=False))
 @click.option("--from", "first", type=click.IntRange(0), metavar="INDEX", help="First entry to show.")
 @click.option("--to", "last", type=click.IntRange(0), metavar="INDEX", help="Last entry to show.")
@@ -28,8 +29,7 @@ TERMS_SHOWN = 10
     metavar="N",
     help="Maximum number of records to show, newest first to keep. All are checked.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def log(directory: str, first: int | None, last: int | None, limit: int, as_json: bool) -> int:
+def log(directory: str, first: int | None, last: int | None, limit: int) -> int:
     """Show and check the log of a stopped master. Nothing is written.
 
     The exit code is 1 if a record or the snapshot is damaged. An unfinished write at the end is not damage: the
@@ -48,9 +48,7 @@ def log(directory: str, first: int | None, last: int | None, limit: int, as_json
         shown = deque(chosen, maxlen=limit)
         rows = [(record, _commands(found.proposed(record)) if record.kind == "entry" else {}) for record in shown]
     summary = found.summary
-    if as_json:
-        print_json({"records": [_log_fields(*row) for row in rows], "summary": summary})
-    else:
+    if not print_data({"records": [_log_fields(*row) for row in rows], "summary": summary}):
         if rows:
             print_table(LOG_HEADERS, [_log_row(*row) for row in rows])
             echo()

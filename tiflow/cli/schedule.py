@@ -5,24 +5,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import (
-    ago,
-    client_options,
-    connect,
-    echo,
-    errors_name,
-    print_fields,
-    print_json,
-    print_table,
-    span,
-)
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.job_file import errors_name
+from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
 from tiflow.errors import InvalidArgument, TiflowError
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ScheduleInfo
 
 
-@click.group()
+@click.group(cls=Group)
 def schedule() -> None:
     """Run jobs on a cron schedule.
 
@@ -59,7 +52,6 @@ def schedule() -> None:
 @click.option("--paused", is_flag=True, help="Create the schedule paused.")
 @click.option("--replace", is_flag=True, help="If the schedule exists, replace its job and all its options.")
 @click.option("--project", default="", metavar="NAME", help="Default: that in the job file, or that of your token.")
-@client_options
 def create(
     name: str,
     cron: str,
@@ -71,8 +63,6 @@ def create(
     paused: bool,
     replace: bool,
     project: str,
-    master_addrs: str | None,
-    as_json: bool,
 ) -> None:
     """Create a schedule. Its runs are jobs with the id NAME-TIME (UTC).
 
@@ -87,7 +77,8 @@ def create(
 
     spec = load_job(file, id=name)
     spec = structs.replace(spec, project=project or spec.project)
-    with connect(master_addrs) as client, errors_name(file):
+    client = connect()
+    with errors_name(file):
         info = client.schedules.create(
             name,
             spec,
@@ -99,24 +90,19 @@ def create(
             paused=paused,
             replace=replace,
         )
-    if as_json:
-        print_json(info)
-    else:
+    if not print_data(info):
         echo(f"{'saved' if replace else 'created'} schedule {info.name}; {_next(info)}")
 
 
-@schedule.command(name="list")
-@client_options
-def list_(master_addrs: str | None, as_json: bool) -> None:
+@schedule.command(name="list", reads=True)
+def list_() -> None:
     """List schedules.
 
     \b
     Example: tiflow schedule list
     """
-    with connect(master_addrs) as client:
-        schedules = client.schedules.list()
-    if as_json:
-        print_json(schedules)
+    schedules = connect().schedules.list()
+    if print_data(schedules):
         return
     print_table(
         ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", "NOTE"),
@@ -126,7 +112,7 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
                 one.cron,
                 one.timezone,
                 "paused" if one.paused else _in(one.next_at_ms),
-                ago(one.last_at_ms),
+                when(one.last_at_ms),
                 sum(run.ended_at_ms is None for run in one.runs),
                 one.runs[0].state if one.runs else "-",
                 one.note or "-",
@@ -136,19 +122,16 @@ def list_(master_addrs: str | None, as_json: bool) -> None:
     )
 
 
-@schedule.command()
+@schedule.command(reads=True)
 @click.argument("name")
-@client_options
-def get(name: str, master_addrs: str | None, as_json: bool) -> None:
+def get(name: str) -> None:
     """Show a schedule and its latest runs.
 
     \b
     Example: tiflow schedule get nightly
     """
-    with connect(master_addrs) as client:
-        info = client.schedules.get(name)
-    if as_json:
-        print_json(info)
+    info = connect().schedules.get(name)
+    if print_data(info):
         return
     print_fields(
         [
@@ -168,7 +151,7 @@ def get(name: str, master_addrs: str | None, as_json: bool) -> None:
             (
                 run.id,
                 run.state,
-                ago(run.submitted_at_ms),
+                when(run.submitted_at_ms),
                 span((run.ended_at_ms - run.submitted_at_ms) / 1_000) if run.ended_at_ms else "-",
             )
             for run in info.runs
@@ -176,20 +159,17 @@ def get(name: str, master_addrs: str | None, as_json: bool) -> None:
     )
 
 
-@schedule.command(name="next")
+@schedule.command(name="next", reads=True)
 @click.argument("name")
 @click.option("--count", default=5, type=click.IntRange(1, 100), help="Number of times to show. Default: 5.")
-@client_options
-def next_(name: str, count: int, master_addrs: str | None, as_json: bool) -> None:
+def next_(name: str, count: int) -> None:
     """Show the next times of a schedule in its time zone.
 
     \b
     Example: tiflow schedule next nightly --count 10
     """
-    with connect(master_addrs) as client:
-        info = client.schedules.get(name, times=count)
-    if as_json:
-        print_json(info.times_ms)
+    info = connect().schedules.get(name, times=count)
+    if print_data(info.times_ms):
         return
     if not info.times_ms:
         echo(_next(info))
@@ -199,59 +179,46 @@ def next_(name: str, count: int, master_addrs: str | None, as_json: bool) -> Non
 
 @schedule.command()
 @click.argument("name")
-@client_options
-def pause(name: str, master_addrs: str | None, as_json: bool) -> None:
+def pause(name: str) -> None:
     """Pause a schedule: start no new runs. Running jobs continue.
 
     \b
     Example: tiflow schedule pause nightly
     """
-    with connect(master_addrs) as client:
-        info = client.schedules.pause(name)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().schedules.pause(name)
+    if not print_data(info):
         echo(f"schedule {info.name} is paused")
 
 
 @schedule.command()
 @click.argument("name")
-@client_options
-def resume(name: str, master_addrs: str | None, as_json: bool) -> None:
+def resume(name: str) -> None:
     """Resume a paused schedule. Times that passed while it was paused are skipped.
 
     \b
     Example: tiflow schedule resume nightly
     """
-    with connect(master_addrs) as client:
-        info = client.schedules.resume(name)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().schedules.resume(name)
+    if not print_data(info):
         echo(f"schedule {info.name} is resumed; {_next(info)}")
 
 
 @schedule.command()
 @click.argument("name")
-@client_options
-def delete(name: str, master_addrs: str | None, as_json: bool) -> None:
+def delete(name: str) -> None:
     """Delete a schedule. Its jobs are kept and continue.
 
     \b
     Example: tiflow schedule delete nightly
     """
-    with connect(master_addrs) as client:
-        client.schedules.delete(name)
-    if as_json:
-        print_json({"name": name, "deleted": True})
-    else:
+    connect().schedules.delete(name)
+    if not print_data({"name": name, "deleted": True}):
         echo(f"deleted schedule {name}")
 
 
 @schedule.command()
 @click.argument("name")
-@client_options
-def trigger(name: str, master_addrs: str | None, as_json: bool) -> None:
+def trigger(name: str) -> None:
     """Start a run now and print its id.
 
     This works even if other runs are active or the schedule is paused.
@@ -259,15 +226,13 @@ def trigger(name: str, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow job wait $(tiflow schedule trigger nightly)
     """
-    with connect(master_addrs) as client:
-        handle = client.schedules.trigger(name)
-        with suppress(TiflowError):  # the run has started, so its id must be printed
-            for event in client.events(handle.id):
-                if event.kind == "warning":
-                    echo(f"warning: {event.message}", err=True)
-    if as_json:
-        print_json({"id": handle.id, "uid": handle.uid})
-    else:
+    client = connect()
+    handle = client.schedules.trigger(name)
+    with suppress(TiflowError):  # the run has started, so its id must be printed
+        for event in client.events(handle.id):
+            if event.kind == "warning":
+                echo(f"warning: {event.message}", err=True)
+    if not print_data({"id": handle.id, "uid": handle.uid}):
         echo(handle.id)
 
 

@@ -4,10 +4,12 @@ import sys
 
 import click
 
-from tiflow.cli.common import ago, client_options, connect, echo, print_json, print_table
+from tiflow.cli.command import Group
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_table, when
 
 
-@click.group()
+@click.group(cls=Group)
 def secret() -> None:
     """Store the secrets of jobs.
 
@@ -26,8 +28,7 @@ def secret() -> None:
 
 @secret.command()
 @click.argument("name")
-@client_options
-def put(name: str, master_addrs: str | None, as_json: bool) -> None:
+def put(name: str) -> None:
     """Create or replace a secret.
 
     Asks for the value, or reads it from stdin without its last newline. Tasks that are already placed keep the old
@@ -44,43 +45,32 @@ def put(name: str, master_addrs: str | None, as_json: bool) -> None:
         value = click.prompt(f"value of {name}", hide_input=True, err=True)
     else:
         value = value_of(sys.stdin.buffer.read(SECRET_BYTES_MAX + 2), "stdin")
-    with connect(master_addrs) as client:
-        info = client.secrets.put(name, value)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().secrets.put(name, value)
+    if not print_data(info):
         echo(f"secret {name} is stored")
 
 
-@secret.command(name="list")
-@client_options
-def list_(master_addrs: str | None, as_json: bool) -> None:
+@secret.command(name="list", reads=True)
+def list_() -> None:
     """List secrets, without their values.
 
     \b
     Example: tiflow secret list
     """
-    with connect(master_addrs) as client:
-        secrets = client.secrets.list()
-    if as_json:
-        print_json(secrets)
-    else:
-        rows = ((one.name, "ok" if one.has_key else "key lost", ago(one.changed_at_ms), one.by) for one in secrets)
+    secrets = connect().secrets.list()
+    if not print_data(secrets):
+        rows = ((one.name, "ok" if one.has_key else "key lost", when(one.changed_at_ms), one.by) for one in secrets)
         print_table(("NAME", "STATE", "CHANGED", "BY"), rows)
 
 
 @secret.command()
 @click.argument("name")
-@client_options
-def delete(name: str, master_addrs: str | None, as_json: bool) -> None:
+def delete(name: str) -> None:
     """Delete a secret. Tasks that need it fail from now on.
 
     \b
     Example: tiflow secret delete payroll/db
     """
-    with connect(master_addrs) as client:
-        client.secrets.delete(name)
-    if as_json:
-        print_json({"name": name})
-    else:
+    connect().secrets.delete(name)
+    if not print_data({"name": name}):
         echo(f"secret {name} is deleted")

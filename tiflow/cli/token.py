@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import ago, client_options, connect, echo, print_fields, print_json, print_table, span
+from tiflow.cli.command import Group, command
+from tiflow.cli.connection import connect
+from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
 
 if TYPE_CHECKING:
     from tiflow.security.tokens import TokenInfo
@@ -20,7 +22,7 @@ projects_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=Group)
 def token() -> None:
     """Create, list and revoke tokens.
 
@@ -45,18 +47,14 @@ def token() -> None:
 @click.option("--role", required=True, type=ROLE, help="See `tiflow token --help`.")
 @projects_option
 @click.option("--ttl", metavar="DURATION", help="Time after which it expires, such as 720h. Default: never.")
-@client_options
-def create(
-    name: str, role: str, projects: tuple[str, ...], ttl: str | None, master_addrs: str | None, as_json: bool
-) -> None:
+def create(name: str, role: str, projects: tuple[str, ...], ttl: str | None) -> None:
     """Print a new token for the person or program NAME. It cannot be shown again.
 
     \b
     Example: tiflow token create nightly --role submitter --project research --ttl 720h
     """
     ttl_s = None if ttl is None else ttl_seconds(ttl)
-    with connect(master_addrs) as client:
-        print_token(client.tokens.create(name, role, projects=projects, ttl_s=ttl_s), as_json)
+    print_token(connect().tokens.create(name, role, projects=projects, ttl_s=ttl_s))
 
 
 def ttl_seconds(text: str) -> float:
@@ -66,39 +64,32 @@ def ttl_seconds(text: str) -> float:
     return parse_duration_ms(text, "--ttl", 1_000, TTL_MS_MAX) / 1_000
 
 
-def print_token(text: str, as_json: bool) -> None:
+def print_token(text: str) -> None:
     """Print a new token. If that goes to a file, other users lose their access to it."""
     from tiflow.security.tokens import parse
 
     with suppress(OSError, ValueError):
         if stat.S_ISREG((found := os.fstat(sys.stdout.fileno())).st_mode) and not found.st_size:
             os.fchmod(sys.stdout.fileno(), found.st_mode & 0o700)
-    if as_json:
-        print_json({"id": parse(text)[0], "token": text})
-    else:
+    if not print_data({"id": parse(text)[0], "token": text}, [text]):
         echo(text)
 
 
-@token.command(name="list")
-@client_options
-def list_(master_addrs: str | None, as_json: bool) -> None:
+@token.command(name="list", reads=True)
+def list_() -> None:
     """List tokens, without their secrets.
 
     \b
     Example: tiflow token list
     """
-    with connect(master_addrs) as client:
-        tokens = client.tokens.list()
-    if as_json:
-        print_json(tokens)
-    else:
+    tokens = connect().tokens.list()
+    if not print_data(tokens):
         print_table(("ID", "NAME", "ROLE", "PROJECTS", "STATE", "EXPIRES", "CREATED", "BY"), map(_row, tokens))
 
 
 @token.command()
 @click.argument("id")
-@client_options
-def revoke(id: str, master_addrs: str | None, as_json: bool) -> None:
+def revoke(id: str) -> None:
     """Revoke a token, and end its open streams. Its jobs and schedules continue.
 
     A master whose own token is revoked writes a new one into its data directory.
@@ -106,17 +97,13 @@ def revoke(id: str, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow token revoke 3f9a1c07be52
     """
-    with connect(master_addrs) as client:
-        info = client.tokens.revoke(id)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().tokens.revoke(id)
+    if not print_data(info):
         echo(f"token {info.id} of {info.name} is revoked")
 
 
-@token.command()
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def generate(as_json: bool) -> None:
+@token.command(local=True)
+def generate() -> None:
     """Print a random token for [security] tokens of the masters.
 
     It needs no cluster, and is valid only where the settings name its file.
@@ -126,24 +113,20 @@ def generate(as_json: bool) -> None:
     """
     from tiflow.security.tokens import new_token
 
-    if as_json:
-        print_json({"token": new_token()})
-    else:
-        echo(new_token())
+    text = new_token()
+    if not print_data({"token": text}, [text]):
+        echo(text)
 
 
-@click.command()
-@client_options
-def whoami(master_addrs: str | None, as_json: bool) -> None:
+@command(reads=True)
+def whoami() -> None:
     """Show your name, role and projects.
 
     \b
     Example: tiflow whoami
     """
-    with connect(master_addrs) as client:
-        me = client.whoami()
-    if as_json:
-        print_json(me)
+    me = connect().whoami()
+    if print_data(me):
         return
     print_fields(
         (
@@ -158,11 +141,11 @@ def whoami(master_addrs: str | None, as_json: bool) -> None:
 
 
 def _row(one: "TokenInfo") -> tuple[str, ...]:
-    times = _expiry(one.expires_at_ms), ago(one.created_at_ms)
+    times = _expiry(one.expires_at_ms), when(one.created_at_ms)
     return one.id, one.name, one.role, ",".join(one.projects) or "*", one.state, *times, one.by
 
 
 def _expiry(at_ms: int | None) -> str:
     if not at_ms:
         return "never"
-    return f"in {span(left_s)}" if (left_s := at_ms / 1_000 - time.time()) > 0 else ago(at_ms)
+    return f"in {span(left_s)}" if (left_s := at_ms / 1_000 - time.time()) > 0 else when(at_ms)

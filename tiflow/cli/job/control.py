@@ -2,33 +2,31 @@
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_json
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
 from tiflow.cli.job.text import verdict
+from tiflow.cli.names import JOB
+from tiflow.cli.output import echo, print_data
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def cancel(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+def cancel(job_id: str) -> None:
     """Cancel a job. Running tasks get SIGTERM, and SIGKILL after their grace period.
 
     \b
     Example: tiflow job cancel nightly
     """
-    with connect(master_addrs) as client:
-        info = client.cancel(job_id)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().cancel(job_id)
+    if not print_data(info):
         echo(f"job {info.id} is {info.state}")
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def pause(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+def pause(job_id: str) -> None:
     """Pause a job: start no new tasks. Running tasks finish.
 
     The job is Pausing while tasks run, then Paused. Its timeouts keep running. The job master and the workers of a
@@ -37,47 +35,37 @@ def pause(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow job pause nightly
     """
-    with connect(master_addrs) as client:
-        info = client.pause(job_id)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().pause(job_id)
+    if not print_data(info):
         echo(f"job {info.id} is {info.state}")
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def resume(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+def resume(job_id: str) -> None:
     """Resume a paused job.
 
     \b
     Example: tiflow job resume nightly
     """
-    with connect(master_addrs) as client:
-        info = client.resume(job_id)
+    info = connect().resume(job_id)
     if info.state in ("Failed", "Canceled"):
         remedy = "restart" if info.long_running else "retry"
         raise FailedPrecondition(
             f"job {info.id} is {info.state}, not paused; `tiflow job {remedy} {info.id}` continues it"
         )
-    if as_json:
-        print_json(info)
-    else:
+    if not print_data(info):
         echo(f"job {info.id} is {info.state}")
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option(
     "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
 )
 @click.option("--wait", "waits", is_flag=True, help="Wait until the job has ended, like `tiflow job wait`.")
-@client_options
-def retry(
-    job_id: str, group: str, tasks: tuple[Task, ...], waits: bool, master_addrs: str | None, as_json: bool
-) -> int:
+def retry(job_id: str, group: str, tasks: tuple[Task, ...], waits: bool) -> int:
     """Retry the failed tasks of a job that has ended.
 
     Tasks that failed or were canceled run again as new attempts, and so do groups that were skipped because of them.
@@ -90,24 +78,19 @@ def retry(
     """
     for task in tasks:
         group = task.of(group).group
-    with connect(master_addrs) as client:
-        info = client.retry(job_id, group=group, tasks=[task.index for task in tasks])
-        if waits:
-            info = client.wait(job_id)
-    if as_json:
-        print_json(info)
-    elif waits:
-        echo(verdict(info))
-    else:
-        echo(f"job {info.id} is {info.state}")
+    client = connect()
+    info = client.retry(job_id, group=group, tasks=[task.index for task in tasks])
+    if waits:
+        info = client.wait(job_id)
+    if not print_data(info):
+        echo(verdict(info) if waits else f"job {info.id} is {info.state}")
     return 1 if waits and info.state != "Finished" else 0
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("member", default="")
-@client_options
-def restart(job_id: str, member: str, master_addrs: str | None, as_json: bool) -> None:
+def restart(job_id: str, member: str) -> None:
     """Restart a long-running job, or one MEMBER of it, from its checkpoints.
 
     Running members are stopped and start again. A job that has failed or was canceled continues where it was.
@@ -118,26 +101,19 @@ def restart(job_id: str, member: str, master_addrs: str | None, as_json: bool) -
       tiflow job restart replicate
       tiflow job restart replicate worker-3
     """
-    with connect(master_addrs) as client:
-        info = client.restart(job_id, member)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().restart(job_id, member)
+    if not print_data(info):
         echo(f"job {info.id} is {info.state}; {member or 'all members'} restarted")
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def delete(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+def delete(job_id: str) -> None:
     """Delete a finished job. Its id can be used again.
 
     \b
     Example: tiflow job delete nightly
     """
-    with connect(master_addrs) as client:
-        client.delete(job_id)
-    if as_json:
-        print_json({"id": job_id, "deleted": True})
-    else:
+    connect().delete(job_id)
+    if not print_data({"id": job_id, "deleted": True}):
         echo(f"deleted job {job_id}")

@@ -5,8 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import client_options, connect, echo, print_json
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell
+from tiflow.cli.names import JOB
+from tiflow.cli.output import echo, print_data
 from tiflow.errors import FailedPrecondition
 
 if TYPE_CHECKING:
@@ -17,19 +20,16 @@ if TYPE_CHECKING:
 SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def errors(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+def errors(job_id: str) -> None:
     """Show the failed tasks of a job, grouped by error.
 
     \b
     Example: tiflow job errors nightly
     """
-    with connect(master_addrs) as client:
-        found = client.errors(job_id)
-    if as_json:
-        print_json(found)
+    found = connect().errors(job_id)
+    if print_data(found):
         return
     for one in found.errors:
         echo(f"{_headline(one)}\nfirst: {one.group}/{one.index}{_example(one)}")

@@ -9,15 +9,11 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import (
-    byte_printer,
-    client_options,
-    connect,
-    echo,
-    json_line,
-    print_json,
-    print_table,
-)
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.names import JOB
+from tiflow.cli.options import given
+from tiflow.cli.output import byte_printer, echo, json_line, print_data, print_record, print_table
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.terminal import size
@@ -28,15 +24,12 @@ if TYPE_CHECKING:
     from tiflow.client.results import Result
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--output", default="-", metavar="FILE", help="File to write to. Default: - (stdout).")
 @click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
 @click.option("--rerun-lost", is_flag=True, help="Run tasks of an ended job again if their results are lost.")
-@client_options
-def results(
-    job_id: str, output: str, unordered: bool, rerun_lost: bool, master_addrs: str | None, as_json: bool
-) -> int:
+def results(job_id: str, output: str, unordered: bool, rerun_lost: bool) -> int:
     """Print the results of a job.
 
     Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
@@ -51,16 +44,16 @@ def results(
       tiflow job results nightly | jq .value
       tiflow job results nightly --output results.jsonl
     """
-    del as_json  # the output is always JSON
-    with connect(master_addrs) as client, open_results(output) as file:
+    client = connect()
+    with open_results(output) as file:
         assert file is not None, "output has a default"
         found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False, rerun_lost=rerun_lost)
         states = write_results(file, found)
     return 0 if states <= {"succeeded"} else 1
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option(
     "--task", type=TaskType(), help="Task, or member of a long-running job. Default: a failed one, or the first."
 )
@@ -72,7 +65,6 @@ def results(
 @click.option("--since", metavar="DURATION", help="Only output of this last period, for example 10m.")
 @click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
 @click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")
-@client_options
 def logs(
     job_id: str,
     task: Task | None,
@@ -82,8 +74,6 @@ def logs(
     since: str | None,
     only_stdout: bool,
     only_stderr: bool,
-    master_addrs: str | None,
-    as_json: bool,
 ) -> None:
     """Print the output of a task.
 
@@ -99,18 +89,18 @@ def logs(
     """
     since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
     stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
-    with connect(master_addrs) as client:
-        chosen = task.of(group) if task else _default_task(client, job_id, group)
-        chunks = client.logs(
-            job_id, chosen.index, group=chosen.group, attempt=attempt, follow=follow, stream=stream, since_s=since_s
-        )
-        print_out, print_err = byte_printer(sys.stdout), byte_printer(sys.stderr)
-        for chunk in chunks:
-            if as_json:
-                text = chunk.data.decode(errors="replace")
-                print_json({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
-                continue
-            (print_err if chunk.stream == "stderr" else print_out)(chunk.data)
+    client = connect()
+    chosen = task.of(group) if task else _default_task(client, job_id, group)
+    chunks = client.logs(
+        job_id, chosen.index, group=chosen.group, attempt=attempt, follow=follow, stream=stream, since_s=since_s
+    )
+    print_out, print_err = byte_printer(sys.stdout), byte_printer(sys.stderr)
+    for chunk in chunks:
+        if given().format in ("json", "jsonl", "yaml"):
+            text = chunk.data.decode(errors="replace")
+            print_record({"stream": chunk.stream, "attempt": chunk.attempt, "data": text})
+            continue
+        (print_err if chunk.stream == "stderr" else print_out)(chunk.data)
 
 
 def _default_task(client: "Client", job_id: str, group: str) -> Task:
@@ -128,17 +118,14 @@ def _default_task(client: "Client", job_id: str, group: str) -> Task:
     return task
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Only files of this task.")
 @click.option("--group", default="", help="Only files of this group.")
 @click.option(
     "--to", "directory", metavar="DIR", help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks."
 )
-@client_options
-def files(
-    job_id: str, task: Task | None, group: str, directory: str | None, master_addrs: str | None, as_json: bool
-) -> int:
+def files(job_id: str, task: Task | None, group: str, directory: str | None) -> int:
     """List the output files of a job, or copy them here.
 
     A job keeps the files that match its `outputs`, for example outputs = ["*.csv"], until it is deleted. The exit
@@ -155,18 +142,18 @@ def files(
     if task is not None:
         task = task.of(group)
         group, index = task.group, task.index
-    with connect(master_addrs) as client:
-        found = client.files(job_id)
-        chosen = tuple(one for one in found if group in ("", one.group) and index in (None, one.index))
-        if directory is not None:
-            alone = client.get(job_id).total == 1
-            with copying(sum(one.size_bytes for one in chosen)) as advance:
-                for one in chosen:
-                    _save(one.path_below(Path(directory), alone=alone), client.read_file(one), advance)
+    client = connect()
+    found = client.files(job_id)
+    chosen = tuple(one for one in found if group in ("", one.group) and index in (None, one.index))
+    if directory is not None:
+        alone = client.get(job_id).total == 1
+        with copying(sum(one.size_bytes for one in chosen)) as advance:
+            for one in chosen:
+                _save(one.path_below(Path(directory), alone=alone), client.read_file(one), advance)
     for line in found.missing:
         echo(line, err=True)
-    if as_json:
-        print_json(chosen)
+    if print_data(chosen):
+        pass
     elif directory is not None:
         echo(f"copied {len(chosen)} files ({size(sum(one.size_bytes for one in chosen))}) to {directory}")
     else:

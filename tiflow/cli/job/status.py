@@ -5,18 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import (
-    ago,
-    client_options,
-    connect,
-    echo,
-    local_time,
-    print_fields,
-    print_json,
-    print_table,
-    span,
-)
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, took, verdict
+from tiflow.cli.names import JOB
+from tiflow.cli.output import echo, local_time, print_data, print_fields, print_table, span, when
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.terminal import size
 
@@ -27,23 +20,20 @@ SHOWN_MEMBERS = 100
 TASK_STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
 
 
-@click.command(name="list")
+@command(name="list", reads=True)
 @click.option("--state", default="", help="Only jobs in this state, for example Running or Failed.")
 @click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of jobs. Default: 100.")
 @click.option("--before", default=0, metavar="UID", help="Only jobs older than this uid, for the next page.")
-@client_options
-def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json: bool) -> None:
+def list_(state: str, limit: int, before: int) -> None:
     """List jobs, newest first, including archived ones.
 
     \b
     Example: tiflow job list --state Running
     """
-    with connect(master_addrs) as client:
-        jobs = client.list(limit=limit, state=state, before_uid=before)
+    jobs = connect().list(limit=limit, state=state, before_uid=before)
     if jobs.warning:
         echo(jobs.warning, err=True)
-    if as_json:
-        print_json(tuple(jobs))
+    if print_data(tuple(jobs)):
         return
     print_table(
         ("ID", "STATE", "TYPE", "TASKS", "OK", "FAILED", "RUNNING", "SUBMITTED", "TOOK"),
@@ -56,7 +46,7 @@ def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json
                 one.succeeded,
                 one.failed,
                 one.running,
-                ago(one.submitted_at_ms or None),
+                when(one.submitted_at_ms),
                 took(one),
             )
             for one in jobs
@@ -66,33 +56,26 @@ def list_(state: str, limit: int, before: int, master_addrs: str | None, as_json
         echo(f"for older jobs: --before {jobs.next}", err=True)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def get(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+def get(job_id: str) -> None:
     """Show the state of a job.
 
     \b
     Example: tiflow job get nightly
     """
-    with connect(master_addrs) as client:
-        info = client.get(job_id)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().get(job_id)
+    if not print_data(info):
         _show_job(info)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option("--state", type=click.Choice(TASK_STATES, case_sensitive=False), help="Only tasks in this state.")
 @click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
 @click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of tasks. Default: 100.")
-@client_options
-def tasks(
-    job_id: str, group: str, state: str | None, start: int, limit: int, master_addrs: str | None, as_json: bool
-) -> None:
+def tasks(job_id: str, group: str, state: str | None, start: int, limit: int) -> None:
     """List the tasks of a job.
 
     Short Python tasks are measured in batches and show an equal share.
@@ -102,15 +85,14 @@ def tasks(
       tiflow job tasks nightly --state failed
       tiflow job tasks nightly --start 500 --limit 20
     """
-    with connect(master_addrs) as client:
-        rows = client.tasks(job_id, group=group, start=start, limit=1 if state else limit)  # checks the options
-        info = client.get(job_id)
-        if state:
-            names = [one.name for one in info.groups if one.total and group in ("", one.name)]
-            pages = (client.tasks(job_id, group=name, state=state, start=start, limit=limit) for name in names)
-            rows = tuple(islice(chain.from_iterable(pages), limit))
-    if as_json:
-        print_json(rows)
+    client = connect()
+    rows = client.tasks(job_id, group=group, start=start, limit=1 if state else limit)  # checks the options
+    info = client.get(job_id)
+    if state:
+        names = [one.name for one in info.groups if one.total and group in ("", one.name)]
+        pages = (client.tasks(job_id, group=name, state=state, start=start, limit=limit) for name in names)
+        rows = tuple(islice(chain.from_iterable(pages), limit))
+    if print_data(rows):
         return
     print_table(
         ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "TOOK", "CPU", "MEMORY", "REASON"),
@@ -140,10 +122,9 @@ def tasks(
             echo(f"for more tasks: --start {rows[-1].index + 1}", err=True)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def explain(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+def explain(job_id: str) -> None:
     """Explain why tasks of a job are waiting.
 
     For each group the table shows how many executors each condition excludes.
@@ -155,10 +136,8 @@ def explain(job_id: str, master_addrs: str | None, as_json: bool) -> None:
     \b
     Example: tiflow job explain nightly
     """
-    with connect(master_addrs) as client:
-        reasons = client.explain(job_id)
-    if as_json:
-        print_json(reasons)
+    reasons = connect().explain(job_id)
+    if print_data(reasons):
         return
     if not reasons:
         echo(f"job {job_id} has no waiting tasks")
@@ -175,29 +154,25 @@ def explain(job_id: str, master_addrs: str | None, as_json: bool) -> None:
         )
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
-@client_options
-def events(job_id: str, master_addrs: str | None, as_json: bool) -> None:
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+def events(job_id: str) -> None:
     """Show the history of a job.
 
     \b
     Example: tiflow job events nightly
     """
-    with connect(master_addrs) as client:
-        found = tuple(client.events(job_id))
-    if as_json:
-        print_json(found)
+    found = tuple(connect().events(job_id))
+    if print_data(found):
         return
     rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", one.message) for one in found]
     print_table(("TIME", "REVISION", "EVENT", "BY", "MESSAGE"), rows)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Only this task. INDEX means main/INDEX.")
-@client_options
-def story(job_id: str, task: Task | None, master_addrs: str | None, as_json: bool) -> None:
+def story(job_id: str, task: Task | None) -> None:
     """Show every attempt of the tasks of a job.
 
     The table shows when and where each attempt was placed, started and ended, and why it ended.
@@ -206,13 +181,12 @@ def story(job_id: str, task: Task | None, master_addrs: str | None, as_json: boo
     \b
     Example: tiflow job story nightly --task main/3
     """
-    with connect(master_addrs) as client:
-        if task is None:
-            found = client.story(job_id)
-        else:
-            found = client.story(job_id, group=task.group or "main", index=task.index)
-    if as_json:
-        print_json(found)
+    client = connect()
+    if task is None:
+        found = client.story(job_id)
+    else:
+        found = client.story(job_id, group=task.group or "main", index=task.index)
+    if print_data(found):
         return
     rows = [
         (
@@ -231,23 +205,19 @@ def story(job_id: str, task: Task | None, master_addrs: str | None, as_json: boo
         echo(f"{found.omitted} older steps were dropped", err=True)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.option(
     "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
 )
-@client_options
-def wait(job_id: str, timeout_s: float | None, master_addrs: str | None, as_json: bool) -> int:
+def wait(job_id: str, timeout_s: float | None) -> int:
     """Wait until a job has ended. The exit code is 0 if all tasks succeeded, 8 after a timeout, otherwise 1.
 
     \b
     Example: tiflow job wait nightly --timeout 60
     """
-    with connect(master_addrs) as client:
-        info = client.wait(job_id, timeout_s=timeout_s)
-    if as_json:
-        print_json(info)
-    else:
+    info = connect().wait(job_id, timeout_s=timeout_s)
+    if not print_data(info):
         echo(verdict(info))
     return 0 if info.state == "Finished" else 1
 
@@ -259,9 +229,9 @@ def _show_job(info: "JobInfo") -> None:
             ("state", info.state),
             ("type", info.type),
             ("project", info.project if info.project != "default" else ""),
-            ("submitted", ago(info.submitted_at_ms or None)),
-            ("started", ago(info.started_at_ms)),
-            ("ended", ago(info.ended_at_ms)),
+            ("submitted", when(info.submitted_at_ms)),
+            ("started", when(info.started_at_ms)),
+            ("ended", when(info.ended_at_ms)),
             ("took", took(info)),
             ("error", info.error),
             *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),

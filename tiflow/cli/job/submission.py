@@ -5,17 +5,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.common import (
-    client_options,
-    connect,
-    echo,
-    errors_name,
-    print_json,
-    print_table,
-)
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
 from tiflow.cli.job.failures import summary
 from tiflow.cli.job.output import open_results, write_results
 from tiflow.cli.job.text import cell, verdict
+from tiflow.cli.job_file import errors_name
+from tiflow.cli.names import JOB
+from tiflow.cli.output import echo, print_data, print_table
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
@@ -28,15 +25,14 @@ project_option = click.option(
 )
 
 
-@click.command()
+@command()
 @click.argument("file", type=click.Path())
 @click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
 )
 @project_option
 @click.option("--output", metavar="FILE", help="Write all results to FILE, as one JSON object per line; -: stdout.")
-@client_options
-def run(file: str, job_id: str, project: str, output: str | None, master_addrs: str | None, as_json: bool) -> int:
+def run(file: str, job_id: str, project: str, output: str | None) -> int:
     """Submit a job, wait for it, and print its results.
 
     Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded and --output has their results,
@@ -50,7 +46,8 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
     from tiflow.client.progress import follow
 
     spec = _load(file, job_id, project)
-    with connect(master_addrs) as client, open_results(output) as results_file:
+    client = connect()
+    with open_results(output) as results_file:
         with errors_name(file):
             handle = client.submit(spec)
         echo(f"submitted job {handle.id}", err=True)
@@ -67,9 +64,7 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
         states = set()
         if results_file is not None:
             states = write_results(results_file, handle.results(outcomes=True, pickles=False))
-        if as_json:
-            print_json(info)
-        else:
+        if not print_data(info):
             if results_file is None:
                 _show_results(handle, info, {group.name for group in spec.groups if _has_results(group)})
             for line in summary(client, info) if info.failed else ():
@@ -78,7 +73,7 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
     return 0 if info.state == "Finished" and "failed" not in states else 1
 
 
-@click.command()
+@command()
 @click.argument("file", type=click.Path(), required=False)
 @click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
@@ -90,10 +85,7 @@ def run(file: str, job_id: str, project: str, output: str | None, master_addrs: 
     metavar="OLD",
     help="Start with the checkpoints of this ended long-running job; without FILE, also with its settings.",
 )
-@client_options
-def submit(
-    file: str | None, job_id: str, project: str, from_job: str | None, master_addrs: str | None, as_json: bool
-) -> None:
+def submit(file: str | None, job_id: str, project: str, from_job: str | None) -> None:
     """Submit a job and print its id.
 
     \b
@@ -110,24 +102,22 @@ def submit(
     if file is None and from_job is None:
         raise click.UsageError("Missing argument 'FILE'.")
     spec = None if file is None else _load(file, job_id, project)
-    with connect(master_addrs) as client, errors_name(file or f"job {from_job}"):
+    client = connect()
+    with errors_name(file or f"job {from_job}"):
         if spec is None:
             old = client.spec(from_job or "")
             master_of(old)
             spec = replace(old, id=job_id, project=project or old.project)
         handle = client.submit(spec, from_job=from_job or "")
-    if as_json:
-        print_json({"id": handle.id, "uid": handle.uid})
-    else:
+    if not print_data({"id": handle.id, "uid": handle.uid}):
         echo(handle.id)
 
 
-@click.command()
-@click.argument("job_id", metavar="ID")
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("file", type=click.Path())
 @project_option
-@client_options
-def update(job_id: str, file: str, project: str, master_addrs: str | None, as_json: bool) -> None:
+def update(job_id: str, file: str, project: str) -> None:
     """Change a long-running job to what FILE says.
 
     The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
@@ -137,10 +127,10 @@ def update(job_id: str, file: str, project: str, master_addrs: str | None, as_js
     Example: tiflow job update replicate replicate.toml
     """
     spec = _load(file, job_id, project)
-    with connect(master_addrs) as client, errors_name(file):
+    client = connect()
+    with errors_name(file):
         change = client.update(job_id, spec)
-    if as_json:
-        print_json(change)
+    if print_data(change):
         return
     echo(f"updated job {job_id}: {', '.join(change.changed)}" if change.changed else f"job {job_id} is up to date")
     if change.unchecked:

@@ -2,9 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from tiflow.cli.common import (
-    span,
-)
+from tiflow.cli.output import span
 from tiflow.terminal import escape
 
 if TYPE_CHECKING:

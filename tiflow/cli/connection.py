@@ -1,0 +1,41 @@
+"""The connection of a command to the masters."""
+
+import os
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.options import given
+from tiflow.startup import importing
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+
+REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
+
+
+def connect(timeout_s: float | None = None) -> "Client":
+    """Return a client for the cluster that the options name. It is closed when the command ends."""
+    root = click.get_current_context().find_root()
+    if (key := f"{__name__}.{timeout_s}") not in root.meta:
+        root.meta[key] = root.with_resource(_new_client(timeout_s))
+    client: Client = root.meta[key]
+    return client
+
+
+def _new_client(timeout_s: float | None) -> "Client":
+    with importing():
+        from tiflow.client.client import Client
+        from tiflow.rpc.channel import TIMEOUT_S
+        from tiflow.security.tokens import read_token
+
+    options = given()
+    return Client(
+        options.master_addrs or None,
+        timeout_s=timeout_s or TIMEOUT_S,
+        refused_s=REFUSED_S,
+        token=read_token(options.token_file, "--token-file") if options.token_file else "",
+        ca_path=options.ca_path or os.environ.get("TIFLOW_CA_PATH", ""),
+        cert_path=options.cert_path or os.environ.get("TIFLOW_CERT_PATH", ""),
+        key_path=options.key_path or os.environ.get("TIFLOW_KEY_PATH", ""),
+    )

@@ -1,0 +1,39 @@
+"""Commands that take several names."""
+
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from tiflow.cli.output import print_data, print_error, shows_data
+from tiflow.errors import OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
+
+T = TypeVar("T")
+
+
+def for_each(
+    names: Iterable[str], call: Callable[[str], T], show: Callable[[T], None], *, as_list: bool = False
+) -> int:
+    """Call `call` once for each name, and `show` its value or print all values as data: as a list if several names
+    were given, or with `as_list`. Return the exit code of the first error, after trying the other names. Raises the
+    errors that the other names would have, too."""
+    names = list(names)
+    values, code, is_list = [], 0, as_list or len(names) != 1
+    left = list(dict.fromkeys(names))[::-1]
+    try:
+        while left:
+            try:
+                values.append(call(left.pop()))
+            except (Unavailable, OutcomeUnknown, Unauthenticated) as error:
+                if not left:
+                    raise
+                rest = ", ".join(left[:-6:-1]) + (f" and {len(left) - 5} more" if len(left) > 5 else "")
+                raise type(error)(f"{error}; not tried: {rest}") from None
+            except TiflowError as error:
+                print_error(error)
+                code = code or error.exit_code
+            else:
+                if not shows_data():
+                    show(values[-1])
+    finally:
+        if is_list or values:
+            print_data(values if is_list else values[0])
+    return code

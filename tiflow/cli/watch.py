@@ -1,0 +1,62 @@
+"""--watch: repeats a command."""
+
+import io
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import redirect_stderr, redirect_stdout
+from typing import NoReturn
+
+import click
+
+from tiflow.cli.options import given
+from tiflow.cli.output import is_live, local_time, print_error
+from tiflow.errors import Throttled, Unavailable
+
+PERIOD_S = 1.0
+_HOME, _CLEAR_LINE, _CLEAR_BELOW, _NO_WRAP, _WRAP = "\x1b[H", "\x1b[K", "\x1b[J", "\x1b[?7l", "\x1b[?7h"
+
+
+def watch(run: Callable[[], object]) -> NoReturn:
+    """Redraw the output of `run` on a terminal; elsewhere, print it whenever it changes. An outage is shown, and
+    ends the command only if no master has ever answered. Raises the other errors of `run`."""
+    previous: tuple[str, str] | None = None
+    context, redraws = click.get_current_context(), is_live()
+    context.color = redraws or None
+    while True:
+        out = _Capture(redraws)
+        err = out if redraws else _Capture(False)
+        with redirect_stdout(out), redirect_stderr(err):
+            try:
+                run()
+            except (Unavailable, Throttled) as error:
+                if previous is None:
+                    raise
+                print_error(error)
+        current = out.getvalue(), err.getvalue()
+        if redraws:
+            _draw(f"{context.command_path}, {local_time(int(time.time()) * 1_000)}; Ctrl-C ends it", current[0])
+        elif current != previous:
+            between = {"table": "\n", "wide": "\n", "yaml": "---\n"}.get(given().format, "") if previous else ""
+            print(between + current[0], end="", flush=True)
+            print(current[1], end="", file=sys.stderr, flush=True)
+        previous = current
+        time.sleep(PERIOD_S)
+
+
+class _Capture(io.StringIO):
+    def __init__(self, is_terminal: bool) -> None:
+        super().__init__()
+        self._is_terminal = is_terminal
+
+    def isatty(self) -> bool:
+        return self._is_terminal
+
+
+def _draw(title: str, text: str) -> None:
+    lines, height = [title, "", *text.splitlines()], max(4, shutil.get_terminal_size().lines - 1)
+    if len(lines) > height:
+        lines[height - 1 :] = [f"… and {len(lines) - height + 1} more lines"]
+    frame = "".join(f"{_CLEAR_LINE}{line}\n" for line in lines)
+    print(_HOME + _NO_WRAP + frame + _WRAP + _CLEAR_BELOW, end="", flush=True)
