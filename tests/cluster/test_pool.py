@@ -875,6 +875,16 @@ def test_a_global_whose_copy_misleads_gets_a_warning(pool: PoolExecutor, monkeyp
         pool.submit(eval(f"lambda: bool({name})", main))
 
 
+def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: PoolExecutor, monkeypatch):
+    main, dice = vars(sys.modules["__main__"]), random.Random()
+    monkeypatch.setitem(main, "DICE", {"a": [dice]})
+
+    for function in (eval("lambda _: bool(DICE)", main), lambda _: bool(dice), dice.randrange):
+        for run in (pool.map, client.map):
+            with pytest.warns(RuntimeWarning, match="random.Random inside the function .* same random numbers"):
+                list(run(function, [1]))
+
+
 def test_an_object_of_a_module_is_no_sentinel_once_it_has_a_state(monkeypatch):
     assert pickle.loads(calls.dumps(dataclasses.KW_ONLY)) is dataclasses.KW_ONLY
     monkeypatch.setattr(dataclasses.KW_ONLY, "factor", 2, raising=False)

@@ -48,7 +48,7 @@ from tiflow.spec.model import (
     JobSpec,
     decode_results,
 )
-from tiflow.spec.python import calls, pickler, singletons
+from tiflow.spec.python import calls, pickler
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import Ended, JobInfo
 
@@ -258,7 +258,7 @@ class PoolJob:
             else:
                 pending.append(call)
         if pickled is not None:
-            singletons.warn_of_copies(pickled.used, has_initializer=bool(self._work.initializer))
+            pickled.warn_of_copies(has_initializer=bool(self._work.initializer))
         if not self._pending:  # these are the first calls of a group
             self._main = pickler.dump_main()
         with self._changed:

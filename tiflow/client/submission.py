@@ -21,7 +21,7 @@ from tiflow.rpc.channel import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ITEMS_PER_BLOCK, Command, Framework, JobSpec, Python, Selector
-from tiflow.spec.python import calls, pickler, running, singletons, versions
+from tiflow.spec.python import calls, pickler, running, versions
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.selectors import matches
 from tiflow.spec.validate import check_job
@@ -123,7 +123,7 @@ def _reference(
             pickled = calls.PickledFunction(function, may_change=may_change)
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
-        singletons.warn_of_copies(pickled.used)
+        pickled.warn_of_copies()
         return f"{module_name}:{name}", pickled, import_path()
     return f"{module_name}:{name}", None, import_path(_root_of(module_name))
 

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 import cloudpickle
 from msgspec import msgpack
 
-from tiflow.spec.python import json_copy, pickler, versions
+from tiflow.spec.python import json_copy, pickler, singletons, versions
 from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.spec.python.reducers import MAIN_NAMES
 from tiflow.spec.python.running import run
@@ -58,10 +58,10 @@ class PickledFunction:
         else:
             self.pickled, self._first = pickler.dump_for_call(function)
 
-    @property
-    def used(self) -> dict[str, Any]:
-        """The globals of the script that the function refers to."""
-        return self._first.used if self._first else {}
+    def warn_of_copies(self, *, has_initializer: bool = False) -> None:
+        """See `singletons.warn_of_copies`. An initializer may seed the generators."""
+        if self._first is not None:
+            singletons.warn_of_copies(self._first.used, () if has_initializer else self._first.generators)
 
     def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Pickle the arguments for `call`."""

@@ -55,6 +55,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._has_sent_globals = False
         self._searches_left = 0  #: for sentinels that are no variables; results are not worth the time
         self.used: dict[str, Any] = {}  #: globals of the script to which functions refer
+        self.generators: list[object] = []  #: of random numbers, that were copied
 
     def continue_from(self, first: "Pickler") -> None:
         """Refer to the objects that `first` has pickled, instead of copying them."""
@@ -101,7 +102,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reducers.reduce_exception(obj) or NotImplemented
         if kind.__module__ == "partd.file":
             raise pickle.PicklingError(_DASK_SHUFFLE)
-        return singletons.reduce(obj) or NotImplemented
+        reduced = singletons.reduce(obj)
+        if reduced is None and singletons.is_generator(kind):
+            self.generators.append(obj)
+        return reduced or NotImplemented
 
     def _reduce_function(self, function: FunctionType) -> Any:
         if function.__module__ in _OWN_MODULES:

@@ -12,7 +12,7 @@ import random
 import sys
 import traceback
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from importlib import import_module
 from itertools import takewhile
@@ -85,22 +85,28 @@ class _Reference(tuple[str, str]):
         return _import, tuple(self)
 
 
-def warn_of_copies(used: Mapping[str, Any], *, has_initializer: bool = False) -> None:
-    """Warn of the globals of a function of which a copy is likely to give wrong results."""
-    for name, value in used.items():
-        kind: type = type(value)
-        problem = ""
-        is_numpy = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith("numpy.")
-        if is_numpy or kind is random.Random:
-            if not (has_initializer or reduce(value)):  # an initializer may seed it
-                problem = "so all calls draw the same random numbers; create the generator in the function"
-        elif (
-            _has_identity(kind) and not reduce(value) and _functions_use(module := _module_of(name, id(value)), name)
-        ):
-            problem = f"but the functions of {module} use their own{advice(name, value)}"
-        if problem:
-            message = f"each call gets a copy of the global {name}, {problem}"
-            warnings.warn(message, RuntimeWarning, stacklevel=_own_frames() + 1)
+def is_generator(kind: type) -> bool:
+    """Whether instances draw random numbers from a state of their own."""
+    is_named = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith(("numpy.", "torch"))
+    return is_named or issubclass(kind, random.Random)
+
+
+def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> None:
+    """Warn of the globals of a function, and of the random generators anywhere in it, of which a copy is likely to
+    give wrong results."""
+    problems = [
+        f"the global {name}, but the functions of {module} use their own{advice(name, value)}"
+        for name, value in used.items()
+        if _has_identity(type(value)) and not reduce(value)
+        if _functions_use(module := _module_of(name, id(value)), name)
+    ]
+    for generator in generators[:1]:
+        kind = type(generator)
+        inner = f"a {kind.__module__.partition('.')[0]}.{kind.__name__} inside the function or its globals"
+        what = next((f"the global {name}" for name, value in used.items() if value is generator), inner)
+        problems.append(f"{what}, so all calls draw the same random numbers from it; create it in the function")
+    for problem in problems:
+        warnings.warn(f"each call gets a copy of {problem}", RuntimeWarning, stacklevel=_own_frames() + 1)
 
 
 def _own_frames() -> int:
