@@ -16,6 +16,8 @@ N ?= 2000
 
 .PHONY: engine
 engine: bin/tiflow  ## Install everything to run tiflow; creates bin/tiflow
+	@# with PYTHONDONTWRITEBYTECODE, each command would otherwise compile its modules again
+	@$(PY) -m compileall -q tiflow
 	$(if $(filter engine,$(MAKECMDGOALS)),@echo "tiflow is installed. Next: . .venv/bin/activate && tiflow dev")
 
 .PHONY: demo
@@ -29,7 +31,7 @@ dev: engine  ## Run 3 masters and 2 executors on this machine until Ctrl-C
 ##@ Develop
 
 .PHONY: dev-setup
-dev-setup: .venv/.dev bin/tiflow  ## Install everything to develop tiflow, in .venv
+dev-setup: .venv/.dev engine  ## Install everything to develop tiflow, in .venv
 
 .PHONY: check
 check: dev-setup  ## Check style, formatting, types and import directions

@@ -43,6 +43,7 @@ from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.launchers import Launcher, Launchers
 from tiflow.exec.task_user import TaskUser
+from tiflow.files import memory_file
 
 if TYPE_CHECKING:  # slow to import: `main` does it after the reaper was forked
     from tiflow.exec.worker import Settings
@@ -525,7 +526,7 @@ def _fork_reaper(agent: socket.socket, lock: int, cgroup: str) -> None:
 
 def salvage_file(ended: list[Message]) -> int:
     """Return the descriptor of a file with ended commands for the reporter; they may not fit on its command line."""
-    fd = procs.memory_file("tiflow-ended")
+    fd = memory_file("tiflow-ended")
     with os.fdopen(os.dup(fd), "wb") as file:
         file.write(json.dumps(ended).encode())
     return fd

@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 from tiflow.exec import guardian_protocol, helpers, procs
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
+from tiflow.files import memory_file
 from tiflow.spec.model import Limits
 
 SILENCE_S_MAX = 3.0  #: a guardian that does not reply to leases for this long hangs
@@ -141,7 +142,7 @@ class GuardianClient:
         if not secrets:
             self._send(message, fds)
             return
-        with open(procs.memory_file("tiflow-secrets"), "wb", buffering=0) as file:
+        with open(memory_file("tiflow-secrets"), "wb", buffering=0) as file:
             file.write(marshal.dumps(dict(secrets)))
             self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
 
@@ -149,7 +150,7 @@ class GuardianClient:
         """Call a function of `helpers` in a new process, which is killed if this call is canceled. Raises
         InvalidArgument, OSError."""
         token = f"h{next(self._helper_numbers)}"
-        with open(procs.memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
+        with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
             order = {"op": "helper", "token": token, "function": function, "arguments": arguments}
             self._send(order, [reply.fileno(), output, output])

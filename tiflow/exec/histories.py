@@ -18,6 +18,7 @@ from msgspec import Struct
 from tiflow.errors import FailedPrecondition
 from tiflow.exec import layout, logs, task_user
 from tiflow.exec.trees import make_writable
+from tiflow.files import sync_directory
 from tiflow.security.files import write_file
 
 #: The histories of a cluster, the oldest first: the id of each, and the revision after which it begins.
@@ -83,7 +84,7 @@ class Histories:
                     if (owner := _owner(old, uid)) != _owner(new, uid):
                         _rename(directory, str(uid), f"{uid}.{owner}")
                         owners[uid] = owner
-                _sync(directory)
+                sync_directory(directory)
         for owner in sorted(set(owners.values())):
             log.warning(
                 "job_data_set_aside",
@@ -118,11 +119,3 @@ def _rename(directory: str, old: str, new: str) -> None:
     if os.path.lexists(target := f"{directory}/{new}"):  # tasks can create any name
         os.rename(target, f"{target}.{os.urandom(4).hex()}")
     os.rename(f"{directory}/{old}", target)
-
-
-def _sync(directory: str) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -16,7 +16,6 @@ from typing import Never
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 TFD_TIMER_ABSTIME = 1
-MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
 F_ADD_SEALS = 1033
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 
@@ -93,16 +92,6 @@ def fork_for_exec() -> int:
     if pid < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return pid
-
-
-def memory_file(name: str) -> int:
-    """Create a file in memory that can be sealed, and return its descriptor. Raises OSError.
-
-    Builds of Python for old systems, such as that of conda-forge, lack `os.memfd_create` and its constants."""
-    fd: int = _libc.memfd_create(name.encode(), MFD_CLOEXEC | MFD_ALLOW_SEALING)
-    if fd < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return fd
 
 
 def become_subreaper() -> None:

@@ -28,6 +28,7 @@ from tiflow.exec.mask import Mask
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.task_tokens import TaskTokens, TokenFile
 from tiflow.exec.worker import Settings
+from tiflow.files import memory_file
 from tiflow.spec.model import Call, Limits, Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
@@ -81,7 +82,7 @@ class WorkerProcess:
         self._sending: asyncio.Task[None] | None = None
         self.sock, process_end = socket.socketpair()
         self.sock.setblocking(False)
-        memory_fd = procs.memory_file("tiflow-worker")
+        memory_fd = memory_file("tiflow-worker")
         os.ftruncate(memory_fd, worker.SHARED_BYTES)
         fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
         self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)

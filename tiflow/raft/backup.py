@@ -17,10 +17,11 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.files import sync_directory
 from tiflow.raft.api import NodeStatus, StateMachine
 from tiflow.raft.codec import REGULAR
 from tiflow.raft.identity import DirectoryLock, Identity, read_identity, save_identity
-from tiflow.raft.journal import JournalFile, initial_records, sync_directory, write_atomically
+from tiflow.raft.journal import JournalFile, initial_records, write_atomically
 from tiflow.raft.snapshot import read_snapshot, write_snapshot
 
 MAGIC: Final = b"TIFBAK01"

@@ -32,6 +32,7 @@ import pysyncobj.syncobj
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
+from tiflow.files import sync_directory
 from tiflow.raft.disk import DiskSpace, is_no_space, is_shortage
 
 MAGIC: Final = b"TIFLOGv1"
@@ -319,14 +320,6 @@ def write_atomically(path: Path, content: bytes, *, fsync: bool) -> None:
     temporary.rename(path)
     if fsync:
         sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def _encode(record: Record, synced: int) -> bytes:

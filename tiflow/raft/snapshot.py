@@ -19,7 +19,7 @@ from typing import BinaryIO, Final, Protocol, TypeVar
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.journal import sync_directory
+from tiflow.files import sync_directory
 
 MAGIC: Final = b"TIFSNAP1"
 CHUNK_BYTES: Final = 256 << 10

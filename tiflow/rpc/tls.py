@@ -22,6 +22,7 @@ import grpc.aio
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated
+from tiflow.files import memory_file
 from tiflow.rpc import guest
 from tiflow.rpc.local import LocalKey
 from tiflow.security.principal import MASTER, UNVERIFIED, Principal
@@ -35,7 +36,6 @@ FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
 RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
-_MFD_CLOEXEC = 1
 _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
@@ -209,7 +209,7 @@ class Tls(Struct, tag=True, dict=True):
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
         if self.cert_path:
-            with open(_memory_file(), "wb", buffering=0) as file:  # `ssl` reads keys only from files
+            with open(memory_file("tiflow-key"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
                 file.write(b"\n".join((files.key, files.chain)))
                 context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return context
@@ -376,16 +376,6 @@ def _log() -> Any:
     import structlog
 
     return structlog.get_logger()
-
-
-def _memory_file() -> int:
-    """Return the descriptor of a file that is on no disk. Some builds of Python lack `os.memfd_create`."""
-    import ctypes
-
-    fd: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"tiflow-key", _MFD_CLOEXEC)
-    if fd < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return fd
 
 
 def _stamp(path: str) -> tuple[int, ...]:

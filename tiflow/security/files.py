@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from tiflow.files import sync_directory
+
 #: an empty file in the data directory of each master, unless an older release has created the directory
 AUTH_REQUIRED = "auth-required"
 
@@ -27,8 +29,4 @@ def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = T
             (os.replace if replaces else os.link)(draft, path)
     finally:
         draft.unlink(missing_ok=True)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(path.parent)

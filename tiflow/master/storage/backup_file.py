@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.files import sync_directory
 from tiflow.master.metadata import record_of
 from tiflow.meta.archive_file import ArchiveFile, Page
 from tiflow.meta.history import unpack_archive
@@ -34,7 +35,6 @@ from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.identity import DirectoryLock, Identity
-from tiflow.raft.journal import sync_directory
 from tiflow.sched.archive import ALL_JOBS
 from tiflow.sched.archived_jobs import ArchivedJobs
 from tiflow.sched.checkpoint_table import CheckpointTable

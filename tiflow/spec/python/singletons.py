@@ -94,12 +94,11 @@ def is_generator(kind: type) -> bool:
 def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> None:
     """Warn of the globals of a function, and of the random generators anywhere in it, of which a copy is likely to
     give wrong results."""
-    problems = [
-        f"the global {name}, but the functions of {module} use their own{advice(name, value)}"
-        for name, value in used.items()
-        if _has_identity(type(value)) and not reduce(value)
-        if _functions_use(module := _module_of(name, id(value)), name)
-    ]
+    problems = []
+    for name, value in used.items():
+        kind: type = type(value)
+        if _has_identity(kind) and not reduce(value) and _functions_use(module := _module_of(name, id(value)), name):
+            problems.append(f"the global {name}, but the functions of {module} use their own{advice(name, value)}")
     for generator in generators[:1]:
         kind = type(generator)
         inner = f"a {kind.__module__.partition('.')[0]}.{kind.__name__} inside the function or its globals"
