@@ -23,7 +23,8 @@ if os.environ.get("CI") == "true":
 # PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
 os.environ["SSL_CERT_FILE"] = os.devnull
 
-# masters write their key and their tokens there
+# masters write their key and their tokens there; the contexts of the developer must not be used
+os.environ.pop("TIFLOW_CONTEXT", None)
 os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="tiflow-config-")
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
 

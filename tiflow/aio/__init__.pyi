@@ -67,6 +67,7 @@ class Client:
         self,
         master_addrs: str | Sequence[str] | None = None,
         *,
+        context: str | None = None,
         timeout_s: float = TIMEOUT_S,
         refused_s: float | None = None,
         token: str = "",
@@ -76,7 +77,7 @@ class Client:
     ) -> None: ...
     async def close(self) -> None:
         """Close all connections. Calls that have not returned raise OutcomeUnknown."""
-    async def submit(self, spec: JobSpec, *, from_job: str = "") -> JobHandle:
+    async def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
         """Submit a job from a description, for example from a job file."""
     async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value."""
@@ -273,6 +274,7 @@ class Schedules:
         keep: int = 10,
         paused: bool = False,
         replace: bool = False,
+        project: str = "",
     ) -> ScheduleInfo:
         """Create a schedule."""
     async def get(self, name: str, *, times: int = 1) -> ScheduleInfo:

@@ -1,6 +1,5 @@
 """The connection of a command to the masters."""
 
-import os
 from typing import TYPE_CHECKING
 
 import click
@@ -32,10 +31,11 @@ def _new_client(timeout_s: float | None) -> "Client":
     options = given()
     return Client(
         options.master_addrs or None,
+        context=options.context or None,
         timeout_s=timeout_s or TIMEOUT_S,
         refused_s=REFUSED_S,
         token=read_token(options.token_file, "--token-file") if options.token_file else "",
-        ca_path=options.ca_path or os.environ.get("TIFLOW_CA_PATH", ""),
-        cert_path=options.cert_path or os.environ.get("TIFLOW_CERT_PATH", ""),
-        key_path=options.key_path or os.environ.get("TIFLOW_KEY_PATH", ""),
+        ca_path=options.ca_path,
+        cert_path=options.cert_path,
+        key_path=options.key_path,
     )

@@ -25,7 +25,8 @@ import click
 
 from tiflow.cli.command import command
 from tiflow.cli.output import echo, print_data, print_table
-from tiflow.client.addresses import DEFAULT_ADDRESS, dev_addresses_path
+from tiflow.client.contexts import read_config
+from tiflow.client.target import DEFAULT_ADDRESS, dev_addresses_path
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.security.files import write_file
@@ -434,9 +435,14 @@ def _welcome(cluster: Cluster) -> None:
     if Path("examples/wordcount.toml").exists():
         commands.append(f"{program} job run examples/wordcount.toml")
     commands.append(f"curl -H @{shlex.quote(str(cluster.directory / CURL_HEADER))} http://{http}/api/v1/jobs")
-    if not cluster.is_default:
-        also = f"\nClients need these addresses, because no master has the default address, {DEFAULT_ADDRESS}.\n"
+    if (has_context := _has_context()) or not cluster.is_default:
+        reason = (
+            "they use a context otherwise" if has_context else f"no master has the default address, {DEFAULT_ADDRESS}"
+        )
+        also = f"\nClients need these addresses, because {reason}.\n"
         commands.insert(0, export)
+    if "TIFLOW_CONTEXT" in os.environ:
+        commands.insert(0, "unset TIFLOW_CONTEXT")
     if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")
     lines = "\n".join(f"    {command}" for command in commands)
@@ -456,6 +462,14 @@ Try it in another terminal:
 Press Ctrl-C to stop the cluster.""",
         indent=0,
     )
+
+
+def _has_context() -> bool:
+    """Whether commands without an address would use a context, or fail because of one."""
+    try:
+        return "TIFLOW_CONTEXT" in os.environ or bool(read_config().current_context)
+    except InvalidArgument:
+        return True
 
 
 def _program() -> str:

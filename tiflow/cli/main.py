@@ -31,6 +31,7 @@ COMMANDS = {
     "cluster": ("tiflow.cli.cluster:cluster", "Show the state of the cluster; back it up."),
     "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
     "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
+    "config": ("tiflow.cli.config:config", "Save clusters as contexts, and switch between them."),
     "token": ("tiflow.cli.token:token", "Create, list and revoke tokens."),
     "whoami": ("tiflow.cli.token:whoami", "Show your name, role and projects."),
     "secret": ("tiflow.cli.secret:secret", "Store the secrets of jobs."),

@@ -3,10 +3,19 @@
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
+from msgspec import Struct
+
 from tiflow.cli.output import print_data, print_error, shows_data
 from tiflow.errors import OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
 
 T = TypeVar("T")
+
+
+class Deleted(Struct, frozen=True):
+    """The data that a command prints for a thing that it deletes."""
+
+    name: str
+    deleted: bool = True  #: False: only a dry run
 
 
 def for_each(

@@ -26,8 +26,9 @@ projects_option = click.option(
 def token() -> None:
     """Create, list and revoke tokens.
 
-    Commands use the token in --token-file, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or ~/.config/tiflow/tokens/HOST:PORT.
-    The first one is in the file admin-token in the data directory of each master.
+    Commands use the token in --token-file, the context, $TIFLOW_TOKEN, $TIFLOW_TOKEN_FILE or
+    ~/.config/tiflow/tokens/HOST:PORT. The first token of a cluster is in the file admin-token in the data directory
+    of each master.
 
     \b
     Roles; each of the first four includes those before it:
@@ -120,16 +121,18 @@ def generate() -> None:
 
 @command(reads=True)
 def whoami() -> None:
-    """Show your name, role and projects.
+    """Show your context, name, role and projects.
 
     \b
     Example: tiflow whoami
     """
-    me = connect().whoami()
+    client = connect()
+    me = client.whoami()
     if print_data(me):
         return
     print_fields(
         (
+            ("context", client.context + (f" (default project {client.project})" if client.project else "")),
             ("name", me.name),
             ("kind", me.kind),
             ("role", "admin" if me.has_role("admin") else me.role),

@@ -12,8 +12,8 @@ from typing import Any, Self, TypeVar, Unpack
 from msgspec.structs import replace
 
 from tiflow import ids
-from tiflow.client.addresses import default_addresses
 from tiflow.client.audit import Audit
+from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
@@ -23,6 +23,7 @@ from tiflow.client.options import (
     check_type,
     checked,
     group_spec,
+    in_project,
     is_fast,
     job_spec,
     outputs,
@@ -32,6 +33,7 @@ from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
 from tiflow.client.secrets import Secrets
 from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking, usable_slots
+from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
 from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
@@ -70,7 +72,10 @@ class Client(JobMethods):
 
     Args:
         master_addrs: Addresses of one or more masters, as "host:port,host:port" or a list. Default: the environment
-            variable TIFLOW_MASTER_ADDRS, which is set in every task, or those of `tiflow dev`, or 127.0.0.1:10240.
+            variable TIFLOW_MASTER_ADDRS, which is set in every task, or those of the context, or those of
+            `tiflow dev`, or 127.0.0.1:10240.
+        context: Name of a context from `tiflow config set-context`. Its credentials replace the environment variables
+            below. Default without `master_addrs`: TIFLOW_CONTEXT or, without TIFLOW_MASTER_ADDRS, the current one.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
@@ -80,13 +85,14 @@ class Client(JobMethods):
         key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
 
     Raises:
-        InvalidArgument: An address is invalid, or the certificates do not match.
+        InvalidArgument: An address or the context is invalid, or the certificates do not match.
     """
 
     def __init__(
         self,
         master_addrs: str | Sequence[str] | None = None,
         *,
+        context: str | None = None,
         timeout_s: float = TIMEOUT_S,
         refused_s: float | None = None,
         token: str = "",
@@ -95,23 +101,36 @@ class Client(JobMethods):
         key_path: str = "",
     ) -> None:
         check_type("master_addrs", master_addrs, str | Sequence[str] | None)
+        check_type("context", context, str | None)
         check_type("timeout_s", timeout_s, float)
         check_type("refused_s", refused_s, float | None)
         if not isinstance(token, str):  # without its value
             raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
-        if master_addrs is None:
-            master_addrs = os.environ.get("TIFLOW_MASTER_ADDRS") or default_addresses()
-        addresses = parse_addresses(master_addrs, "master_addrs")
-        if not addresses:
+        addresses = parse_addresses(master_addrs or (), "master_addrs")
+        if master_addrs is not None and not addresses:
             raise InvalidArgument("master_addrs is empty; write at least one address, for example 127.0.0.1:10240")
-        paths = {"ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
-        if not any(paths.values()):
-            paths = {name: os.environ.get(f"TIFLOW_{name.upper()}", "") for name in paths}
-        if _is_replaced_by_token(paths):
+        name, chosen = choose(Context(addresses, ca_path, cert_path, key_path, token=token), context)
+        self.context = name  #: name of the context in use; "": none
+        self.project = chosen.project  #: project of jobs and schedules that name none, from the context; "": none
+        addresses = chosen.master_addrs
+        paths = {"ca_path": chosen.ca_path, "cert_path": chosen.cert_path, "key_path": chosen.key_path}
+        if not name and _is_replaced_by_token(paths):
             paths |= {"cert_path": "", "key_path": ""}
-        self._arguments = addresses, timeout_s, refused_s, paths.copy()
+        self._arguments = addresses, timeout_s, refused_s, paths | ({"context": name} if name else {})
         paths["ca_path"] = paths["ca_path"] or next(filter(os.path.exists, map(saved_ca_path, addresses)), "")
-        self._masters = MasterChannel(addresses, timeout_s, refused_s=refused_s, tls=Tls.given(**paths), token=token)
+        try:
+            tls = Tls.given(**paths)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"context {name}: {error}") if name else error from None
+        self._masters = MasterChannel(
+            addresses,
+            timeout_s,
+            refused_s=refused_s,
+            tls=tls,
+            token=chosen.token,
+            token_file=chosen.token_file,
+            context=name,
+        )
         self._executors = ExecutorChannels(self._masters)
         self._has_same_python = False  #: whether executors with this version of Python were seen
         self._rng = random.SystemRandom()
@@ -122,7 +141,11 @@ class Client(JobMethods):
         self.audit = Audit(self._masters)  #: who has done what; see `Audit`
         #: schedules, which start jobs at the times of a cron expression; see `Schedules`
         self.schedules = Schedules(
-            self._masters, self._rng, self._clock, lambda id, uid: JobHandle(self, id, uid, _is_awaited=True)
+            self._masters,
+            self._rng,
+            self._clock,
+            lambda id, uid: JobHandle(self, id, uid, _is_awaited=True),
+            self.project,
         )
 
     def close(self) -> None:
@@ -142,7 +165,7 @@ class Client(JobMethods):
     ) -> None:
         self.close()
 
-    def submit(self, spec: JobSpec, *, from_job: str = "") -> JobHandle:
+    def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
         """Submit a job from a description, for example from a job file.
 
         When this returns, the job is replicated and survives the loss of a master. If `spec.id` is empty, an id is
@@ -156,6 +179,7 @@ class Client(JobMethods):
             spec: The description of the job.
             from_job: Id of a long-running job of the same type that has ended. The new job starts with a copy of its
                 checkpoints.
+            project: Replaces the project of `spec`. Default: `Client.project`, if `spec` has the project "default".
 
         Returns:
             A handle for the job.
@@ -170,7 +194,7 @@ class Client(JobMethods):
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
-        spec = with_items(spec)
+        spec = with_items(in_project(spec, project, self.project))
         while not spec.id:
             with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
                 return self._submit(replace(spec, id=ids.new_id(self._rng, self._clock.now_ms())), from_job)
@@ -343,7 +367,7 @@ class Client(JobMethods):
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = usable_slots(self._masters, group.selectors) > 0
         fast = is_fast(options)
-        job = self.submit(job_spec((group,), options))
+        job = self.submit(job_spec((group,), options), project=options.get("project", ""))
         return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
 
     def run_job(
@@ -380,7 +404,7 @@ class Client(JobMethods):
         work = master_work(type, config or {}, tuple(os.path.abspath(entry) for entry in path))
         group = group_spec(MASTER_GROUP, work, given)
         group = replace(group, selectors=(*group.selectors, advertised(type)))
-        return self.submit(job_spec((group,), given, open=True))
+        return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))
 
     def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
@@ -398,6 +422,8 @@ class Client(JobMethods):
             AlreadyExists: Another job has the same id.
             FailedPrecondition: No executor runs the same minor version of Python.
         """
+        if self.project and options.get("project") is None:
+            options["project"] = self.project
         return PoolExecutor(self._masters, self._executors, ids.new_id(self._rng, self._clock.now_ms()), **options)
 
     def job(self, id: str) -> JobHandle:
@@ -463,8 +489,11 @@ def _is_replaced_by_token(paths: dict[str, str]) -> bool:
 
 
 def reconnect(
-    kind: Callable[..., T], addresses: Sequence[str], timeout_s: float, refused_s: float | None, paths: dict[str, str]
+    kind: Callable[..., T], addresses: Sequence[str], timeout_s: float, refused_s: float | None, given: dict[str, str]
 ) -> T:
-    """Unpickle a client. A task that cannot read the certificates of its submitter uses its own token."""
-    is_readable = all(os.access(path, os.R_OK) for path in paths.values() if path)
-    return kind(addresses, timeout_s=timeout_s, refused_s=refused_s, **(paths if is_readable else {}))
+    """Unpickle a client. A task ignores the context of its submitter, and uses its own token if it cannot read the
+    submitter's certificates."""
+    paths = {key: path for key, path in given.items() if key != "context"}
+    if "context" not in given or is_in_task():
+        given = paths if all(os.access(path, os.R_OK) for path in paths.values() if path) else {}
+    return kind(addresses, timeout_s=timeout_s, refused_s=refused_s, **given)

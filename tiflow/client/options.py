@@ -29,7 +29,9 @@ class CommonOptions(TypedDict, total=False):
     """Options of all jobs and pools. Each one is optional."""
 
     id: str  #: job id; by default a generated one
-    project: str  #: project whose quotas and share of the slots the job uses; by default that of the token
+    project: (
+        str  #: project whose quotas and share of the slots the job uses; by default that of the context or the token
+    )
     priority: int  #: 0 to 100; jobs with a higher priority run first; 50 by default
     labels: Mapping[str, str]  #: free text for finding the job
     #: conditions for the labels of executors, such as ``["zone=eu", "node~e[0-9]+", "gpu"]``
@@ -151,6 +153,13 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
         secrets=dict(options.get("secrets", {})),
         **fields,
     )
+
+
+def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:
+    """Return the job in `project`; without one, in `default` unless it has a project of its own."""
+    check_type("project", project, str)
+    project = project or (default if spec.project == DEFAULT_PROJECT else "")
+    return msgspec.structs.replace(spec, project=project) if project else spec
 
 
 def job_spec(groups: tuple[GroupSpec, ...], options: Mapping[str, Any], **fields: Any) -> JobSpec:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from tiflow import ids
-from tiflow.client.options import check_type
+from tiflow.client.options import check_type, in_project
 from tiflow.client.submission import check
 from tiflow.clock import Clock
 from tiflow.errors import NotFound
@@ -37,11 +37,13 @@ class Schedules:
         rng: random.Random,
         clock: Clock,
         handle: Callable[[str, int], JobHandle],
+        project: str,
     ) -> None:
         self._masters = masters
         self._rng = rng
         self._clock = clock
         self._handle = handle
+        self._project = project
 
     def create(
         self,
@@ -55,6 +57,7 @@ class Schedules:
         keep: int = 10,
         paused: bool = False,
         replace: bool = False,
+        project: str = "",
     ) -> ScheduleInfo:
         """Create a schedule.
 
@@ -73,6 +76,7 @@ class Schedules:
             keep: Number of ended runs to keep. Older ones are deleted.
             paused: Create the schedule in the paused state.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
+            project: See `Client.submit`.
 
         Raises:
             InvalidArgument: An argument is invalid, or `cron` never fires. The message names the argument, its value
@@ -83,7 +87,7 @@ class Schedules:
         check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
         request = api.CreateSchedule(
             name=name,
-            spec=spec,
+            spec=in_project(spec, project, self._project),
             cron=cron,
             timezone=timezone,
             overlap=overlap,

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from tiflow.errors import NoSpace, NotLeader, OutcomeUnknown, Throttled, TiflowError, Unavailable
+from tiflow.errors import NoSpace, NotLeader, OutcomeUnknown, Throttled, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.callers import AUTHORIZATION, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
@@ -70,6 +70,8 @@ class MasterChannel:
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         tls: Certificates for TLS.
         token: See `ClientToken`. A client whose certificate has a role uses only a token that is given here.
+        token_file: The file with the token of `context`.
+        context: Name of the context that has these settings, if any.
     """
 
     def __init__(
@@ -80,13 +82,17 @@ class MasterChannel:
         refused_s: float | None = None,
         tls: Tls | None = None,
         token: str = "",
+        token_file: str = "",
+        context: str = "",
     ) -> None:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.tls = tls
         has_role = tls is not None and tls.cert_path and tls.checks_masters
-        self._token = ClientToken(addresses, token) if token or not has_role else None
+        self.context = context
+        uses_token = token or token_file or not has_role
+        self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
         self._name = ((USER, own_name().encode()),) if tls is None else ()
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
@@ -102,9 +108,15 @@ class MasterChannel:
 
     def only(self, address: str, timeout_s: float) -> "MasterChannel":
         """Return a new channel to one master, with the same credentials."""
-        channel = MasterChannel((address,), timeout_s, tls=self.tls)
-        channel._token = self._token
+        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context)
+        if self.trusts(address):  # otherwise it has at most the token that is saved for this address
+            channel._token = self._token
         return channel
+
+    def trusts(self, address: str) -> bool:
+        """Whether a master that another one has named gets the credentials. Without TLS nothing proves that it
+        belongs to the cluster of a context: behind a tunnel, its address is that of another process."""
+        return not self.context or self.uses_tls or address in self.addresses
 
     def call(
         self,
@@ -272,6 +284,11 @@ class _Search:
     def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
         """Process a failed attempt. Raise the final error, unless another attempt makes sense."""
         error = from_rpc_error(failure, write=write)
+        if isinstance(error, Unauthenticated) and (name := self._master.context):
+            raise Unauthenticated(
+                f"context {name}: {str(error).partition('; set TIFLOW_TOKEN')[0]}; `tiflow config set-context {name} "
+                "--token-stdin` stores another token"
+            ) from None
         if not isinstance(error, Unavailable | OutcomeUnknown):
             raise (error if is_ours(failure) else type(error)(f"{address}: {error}")) from None
         self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
@@ -282,7 +299,12 @@ class _Search:
             self._check_certificate(address, failure.details() or "")
         if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
             raise self._verdict(error) from None
-        if isinstance(error, NotLeader) and error.leader and error.leader != address:
+        if (
+            isinstance(error, NotLeader)
+            and error.leader
+            and error.leader != address
+            and self._master.trusts(error.leader)
+        ):
             time.sleep(BACKOFF_S_MIN)  # avoids a busy loop if two masters name each other
             self._queue = [error.leader, *(other for other in self._queue if other != error.leader)]
 
@@ -310,7 +332,8 @@ class _Search:
         return [preferred, *(address for address in self._master.addresses if address != preferred)]
 
     def _verdict(self, error: TiflowError) -> TiflowError:
-        listed = ", ".join(self._master.addresses)
+        context = self._master.context
+        listed = ", ".join(self._master.addresses) + (f" (context {context})" if context else "")
         if self.may_have_succeeded:
             return OutcomeUnknown(
                 f"no answer from {listed} in {self._timeout_s:g} s ({error}); the request may or may not have taken "
@@ -327,7 +350,5 @@ class _Search:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
         may_need_tls = "socket closed" in str(error) and not self._master.uses_tls
         tls = ", and does it use TLS (--ca-path)" if may_need_tls else ""
-        return Unavailable(
-            f"no master answered at {listed}: {error}; is the cluster up{tls}? name its masters in "
-            "TIFLOW_MASTER_ADDRS"
-        )
+        remedy = f"see `tiflow config view {context}`" if context else "name its masters in TIFLOW_MASTER_ADDRS"
+        return Unavailable(f"no master answered at {listed}: {error}; is the cluster up{tls}? {remedy}")

@@ -14,6 +14,7 @@ from tiflow.security.files import config_dir
 
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
+TOKEN_VARIABLES = "TIFLOW_TOKEN", "TIFLOW_TOKEN_FILE"
 #: `tj_` is a join token, which may end with the digest of the CA. 43 letters and digits have 256 bits
 _STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_([0-9a-f]{{64}}))?")
 _ANY = re.compile(rf"t[a-z]_[\w.-]{{1,{CHARS_MAX}}}", re.ASCII)
@@ -80,21 +81,33 @@ def saved_ca_path(address: str) -> str:
 
 class ClientToken:
     """The token of a client: the given one, TIFLOW_TOKEN, TIFLOW_TOKEN_FILE, or one saved for a master's address.
+    The client of a `context` has a `file` instead of these variables.
 
     Files are read for each call, because the token of a task changes, and a master may start after its client."""
 
-    def __init__(self, addresses: Sequence[str], given: str = "") -> None:
-        key, token = ("token", given) if given else ("TIFLOW_TOKEN", os.environ.get("TIFLOW_TOKEN", ""))
+    def __init__(self, addresses: Sequence[str], given: str = "", *, context: str = "", file: str = "") -> None:
+        variables = {} if context else {name: os.environ[name] for name in TOKEN_VARIABLES if name in os.environ}
+        key, token = ("token", given) if given else ("TIFLOW_TOKEN", variables.get("TIFLOW_TOKEN", ""))
         self._token = token and checked(token, key)
-        self._has_file = bool(os.environ.get("TIFLOW_TOKEN_FILE"))
+        self._context, self._file = context, file
+        self._has_file = bool(variables.get("TIFLOW_TOKEN_FILE"))
+        self._empty = [name for name, value in variables.items() if not value]
         self._saved = {address: str(saved_token_path(address)) for address in addresses}
 
     def get(self, address: str) -> str:
         """Return the token for a master; "" if there is none. Raises InvalidArgument."""
         if self._token:
             return self._token
+        if self._file:
+            return read_token(self._file, f"context {self._context}: token-file")
         if self._has_file:
             return read_token(os.environ.get("TIFLOW_TOKEN_FILE", ""), "TIFLOW_TOKEN_FILE")
+        # the saved token is an admin's, and must not replace one that a script has failed to get
+        if (token := self._saved_token(address)) and self._empty:
+            raise InvalidArgument(f"{self._empty[0]}: is empty; set it, or unset it to use the saved admin token")
+        return token
+
+    def _saved_token(self, address: str) -> str:
         for path in (self._saved.get(address, ""), *self._saved.values()):
             with suppress(InvalidArgument):
                 return read_token(path, "")

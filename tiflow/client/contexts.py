@@ -1,0 +1,150 @@
+"""Contexts: clusters with their credentials, by name, in ~/.config/tiflow/config.toml."""
+
+import fcntl
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from tiflow.errors import InvalidArgument
+from tiflow.security.files import config_dir, write_file
+from tiflow.security.tokens import checked
+from tiflow.values import parse_addresses, show
+
+NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
+PATHS = ("ca_path", "cert_path", "key_path", "token_file")
+
+
+class Context(Struct, frozen=True, rename="kebab"):
+    """A cluster and the credentials for it. "": not set."""
+
+    master_addrs: tuple[str, ...] = ()
+    ca_path: str = ""
+    cert_path: str = ""
+    key_path: str = ""
+    token_file: str = ""
+    token: str = ""
+    project: str = ""  #: of jobs and schedules that name none
+
+
+class Config(Struct, frozen=True, rename="kebab"):
+    """The content of the file."""
+
+    current_context: str = ""
+    contexts: dict[str, Context] = {}
+
+    def get(self, name: str, key: str = "context") -> Context:
+        """Return a context. Raises InvalidArgument, which says that `key` has named it."""
+        if name not in self.contexts:
+            known = f"use one of {', '.join(sorted(self.contexts))}, or " if self.contexts else ""
+            raise InvalidArgument(
+                f"{key} = {show(name)}: there is no such context; {known}create it with `tiflow config set-context`"
+            )
+        return self.contexts[name]
+
+
+def config_path() -> Path:
+    return config_dir() / "config.toml"
+
+
+def context_names() -> list[str]:
+    """Return the names of the contexts, for shell completion. Prints nothing, and raises nothing."""
+    try:
+        return sorted(_checked(_read_tree()).contexts)
+    except InvalidArgument:
+        return []
+
+
+def read_config() -> Config:
+    """Return the content of the file, which need not exist. Raises InvalidArgument."""
+    config, path = _checked(_read_tree()), config_path()
+    if config.contexts and (mode := path.stat().st_mode & 0o777) & 0o066:
+        _warn_once(f"warning: other users have access to {path} (mode {mode:o}); run `chmod 600 {path}`")
+    return config
+
+
+@contextmanager
+def edit_config() -> Iterator[dict[str, Any]]:
+    """Yield the content of the file, and write it back with its comments. Other writers wait. An invalid file can be
+    repaired, but a valid one cannot become invalid. Raises InvalidArgument, OSError."""
+    import tomlkit
+
+    path = Path(os.path.realpath(config_path()))  # a link to it must survive
+    config_dir().mkdir(0o700, parents=True, exist_ok=True)
+    with open(os.open(config_dir() / "config.lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        tree = _read_tree()
+        _tables(tree)
+        document = tomlkit.parse(path.read_text(encoding="utf-8-sig") if path.exists() else "")
+        yield document
+        _checked(document.unwrap())
+        write_file(path, tomlkit.dumps(document).encode())
+
+
+def check_context(name: str, context: Context, prefix: str) -> Context:
+    """Return it with normal addresses and absolute paths. Raises InvalidArgument, whose keys begin with `prefix`."""
+    if not re.fullmatch(NAME, name):
+        raise InvalidArgument(f"context {show(name)}: the name must be 1 to 64 letters, digits, and any of _ . -")
+    if not (addresses := parse_addresses(context.master_addrs, f"{prefix}master-addrs")):
+        raise InvalidArgument(f"{prefix}master-addrs: is missing; name the masters, for example ip0:10240")
+    if context.token and context.token_file:
+        raise InvalidArgument(f"{prefix}token-file: cannot be combined with a token; remove one of them")
+    if bool(context.cert_path) != bool(context.key_path):
+        missing = "key-path" if context.cert_path else "cert-path"
+        raise InvalidArgument(f"{prefix}{missing}: is missing; a certificate needs both cert-path and key-path")
+    given = {key: path for key in PATHS if (path := getattr(context, key))}
+    paths = {key: os.path.join(config_dir().absolute(), os.path.expanduser(path)) for key, path in given.items()}
+    token = context.token and checked(context.token, f"{prefix}token")
+    return msgspec.structs.replace(context, master_addrs=addresses, token=token, **paths)
+
+
+def _read_tree() -> dict[str, Any]:
+    if not os.path.exists(path := str(config_path())):
+        return {}
+    from tiflow.toml import read_toml
+
+    return read_toml(path, "the file of contexts")
+
+
+def _tables(tree: dict[str, Any]) -> dict[str, Any]:
+    tables = tree.get("contexts", {})
+    if not isinstance(tables, dict) or not all(isinstance(table, dict) for table in tables.values()):
+        raise InvalidArgument(f"{config_path()}: contexts: must be tables; begin each with [contexts.NAME]")
+    return tables
+
+
+def _checked(tree: dict[str, Any]) -> Config:
+    if not tree:
+        return Config()
+    contexts = {}
+    for name, table in _tables(tree).items():
+        context = _convert(table, Context, f"contexts.{name}.")
+        contexts[name] = check_context(name, context, f"{config_path()}: contexts.{name}.")
+    return Config(_convert(tree | {"contexts": {}}, Config, "").current_context, contexts)
+
+
+def _convert(tree: dict[str, Any], kind: type[Struct], prefix: str) -> Any:
+    from tiflow.toml import check_keys, type_error
+
+    try:
+        check_keys(tree, kind, str(config_path()), prefix)
+        return msgspec.convert(tree, kind)
+    except InvalidArgument as error:
+        message = str(error)
+    except msgspec.ValidationError as error:
+        message = str(type_error(error, tree, lambda key: f"{config_path()}: {prefix}{key}"))
+    # a token may be the value of a misspelled key
+    raise InvalidArgument(re.sub(r"\b(t[fj]_)\w+_\w+", r"\1***", message))
+
+
+@cache
+def _warn_once(message: str) -> None:
+    import logging
+
+    logging.getLogger(__name__).warning(message)

@@ -1,0 +1,86 @@
+"""Chooses the cluster of a client, and its credentials. The cluster is named by the first of:
+
+1. the arguments `master_addrs` and `context`;
+2. the variables TIFLOW_MASTER_ADDRS and TIFLOW_CONTEXT; a task has the first, and ignores the second;
+3. the current context;
+4. `tiflow dev`, or the default address.
+
+Addresses next to a context select some of its masters. Credentials that are arguments are always used. The others
+come from the context if there is one, and otherwise from the environment; never from both.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from tiflow.client.contexts import Context, config_path, read_config
+from tiflow.errors import InvalidArgument
+from tiflow.security.files import config_dir
+from tiflow.security.tokens import TOKEN_VARIABLES
+from tiflow.values import parse_addresses
+
+DEFAULT_ADDRESS = "127.0.0.1:10240"
+_PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
+
+
+def choose(given: Context, name: str | None = None) -> tuple[str, Context]:
+    """Return the name of the context ("": none) and the settings for these arguments. Raises InvalidArgument."""
+    addresses, keys = given.master_addrs, ("master_addrs", "context")
+    is_argument = bool(addresses) or name is not None
+    if not is_argument:
+        keys = "TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT"
+        addresses = parse_addresses(os.environ.get(keys[0], ""), keys[0])
+        name = None if is_in_task() else os.environ.get(keys[1])
+    if name is not None:
+        context = read_config().get(name, keys[1])
+    elif not addresses and (config := read_config()).current_context:
+        name = config.current_context
+        context = config.get(name, f"{config_path()}: current-context")
+    else:
+        paths = {key: getattr(given, key) or os.environ.get(one, "") for key, one in _PATH_VARIABLES.items()}
+        return "", replace(given, master_addrs=addresses or _default_addresses(), **paths)
+    if foreign := [address for address in addresses if address not in context.master_addrs]:
+        raise InvalidArgument(
+            f"{keys[0]} = {foreign[0]}: is not a master of {keys[1]} = {name}; set only one of the two"
+        )
+    if not is_argument:
+        _check_environment(name, has_addresses=bool(addresses))
+    has_own_certificate = (given.cert_path, given.key_path) not in (("", ""), (context.cert_path, context.key_path))
+    if given.token or has_own_certificate:
+        context = replace(
+            context, token=given.token, token_file="", cert_path=given.cert_path, key_path=given.key_path
+        )
+    return name, replace(
+        context, master_addrs=addresses or context.master_addrs, ca_path=given.ca_path or context.ca_path
+    )
+
+
+def is_in_task() -> bool:
+    return bool(os.environ.get("TIFLOW_CLUSTER_ID"))
+
+
+def dev_addresses_path() -> Path:
+    """The file in which `tiflow dev` lists its masters while the first one has the default address."""
+    return config_dir() / "dev-masters"
+
+
+def _default_addresses() -> tuple[str, ...]:
+    with suppress(OSError, ValueError):
+        return parse_addresses(dev_addresses_path().read_text().strip() or DEFAULT_ADDRESS, "master_addrs")
+    return (DEFAULT_ADDRESS,)
+
+
+def _check_environment(name: str, *, has_addresses: bool) -> None:
+    """Refuse variables that were probably meant for another cluster or user. Ignoring them would be as dangerous as
+    using them. An empty one counts, because the command that should have set it may have failed."""
+    found = [one for one in TOKEN_VARIABLES if one in os.environ]
+    found += filter(os.environ.get, _PATH_VARIABLES.values())
+    if "TIFLOW_MASTER_ADDRS" in os.environ and not has_addresses:
+        found.append("TIFLOW_MASTER_ADDRS")
+    if found:
+        raise InvalidArgument(
+            f"the context {name} does not use {', '.join(found)}; unset that, or name the cluster: with --context "
+            f"{name} (context=) to ignore it, or with --master-addrs (master_addrs=) to use it"
+        )
