@@ -275,8 +275,22 @@ class Schedules:
         paused: bool = False,
         replace: bool = False,
         project: str = "",
+        dry_run: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule."""
+    async def update(
+        self,
+        name: str,
+        *,
+        spec: JobSpec | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
+        overlap: str | None = None,
+        missed: str | None = None,
+        keep: int | None = None,
+        dry_run: bool = False,
+    ) -> ScheduleInfo:
+        """Change a schedule. The arguments are those of `create`; those that are None do not change."""
     async def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""
     async def list(self) -> tuple[ScheduleInfo, ...]:

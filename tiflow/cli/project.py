@@ -6,7 +6,9 @@ import click
 
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
+from tiflow.cli.names import PROJECT
 from tiflow.cli.output import echo, print_data, print_table
+from tiflow.cli.several import Deleted, for_each
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ProjectInfo
@@ -18,7 +20,7 @@ QUOTA = click.IntRange(0, 1_000_000_000)
 def project() -> None:
     """Manage projects: quotas and shares of the slots.
 
-    A job file sets `project = "NAME"`. Other jobs belong to the project `default`.
+    A job file sets `project = "NAME"`. Other jobs belong to the project of your context or token, or to `default`.
 
     \b
     Example: tiflow project set research --slots 40 --weight 3
@@ -26,7 +28,7 @@ def project() -> None:
 
 
 @project.command(name="set")
-@click.argument("name")
+@click.argument("name", type=PROJECT)
 @click.option(
     "--slots", type=QUOTA, metavar="N", help="Maximum number of running tasks; the rest wait. 0: unlimited."
 )
@@ -66,28 +68,34 @@ def list_() -> None:
 
 
 @project.command(reads=True)
-@click.argument("name")
-def get(name: str) -> None:
-    """Show a project with its usage and quotas.
+@click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
+def get(names: tuple[str, ...]) -> int:
+    """Show projects with their usage and quotas.
 
     \b
     Example: tiflow project get research
     """
-    info = connect().projects.get(name)
-    _show([info], info)
+    found: list[ProjectInfo] = []
+    code = for_each(names, connect().projects.get, found.append)
+    if found:
+        _show(found, found)
+    return code
 
 
 @project.command()
-@click.argument("name")
-def delete(name: str) -> None:
-    """Delete a project whose jobs have all ended. `default` is reset instead.
+@click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
+def delete(names: tuple[str, ...]) -> int:
+    """Delete projects whose jobs have all ended. `default` is reset instead.
 
     \b
     Example: tiflow project delete research
     """
-    connect().projects.delete(name)
-    if not print_data({"name": name, "deleted": True}):
-        echo(f"deleted project {name}")
+
+    def delete_one(name: str) -> Deleted:
+        connect().projects.delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"deleted project {one.name}"))
 
 
 def _show(projects: "list[ProjectInfo]", value: object) -> None:

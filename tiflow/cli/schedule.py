@@ -1,18 +1,33 @@
 """`tiflow schedule`: jobs on a cron schedule."""
 
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import Struct
 
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
 from tiflow.cli.job_file import errors_name
-from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
-from tiflow.errors import InvalidArgument, TiflowError
+from tiflow.cli.names import PROJECT, SCHEDULE
+from tiflow.cli.options import dry_run_option
+from tiflow.cli.output import echo, note, print_data
+from tiflow.cli.schedule_output import in_zone, next_run, print_runs, print_schedule, print_schedules, print_settings
+from tiflow.cli.several import Deleted, for_each
+from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ScheduleInfo
+
+names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
+
+
+class StartedRun(Struct, frozen=True):
+    """The job that `trigger` has started."""
+
+    id: str
+    uid: int
 
 
 @click.group(cls=Group)
@@ -26,72 +41,102 @@ def schedule() -> None:
     """
 
 
+def _settings(*, is_new: bool) -> Callable[[Callable[..., Any]], Any]:
+    """The options of `create` and `update`. Only those of a new schedule have defaults."""
+
+    def option(name: str, help: str, default: object = None, **more: Any) -> Any:
+        if is_new and default is not None:
+            return click.option(name, default=default, help=f"{help} Default: {default}.", **more)
+        return click.option(name, required=is_new, help=help, **more)
+
+    options = [
+        option("--cron", 'Cron expression, such as "*/5 * * * *". A sixth field in front: seconds.', metavar="LINE"),
+        option("--timezone", "Time zone, for example Europe/Berlin.", "UTC", metavar="ZONE"),
+        option("--file", "Job file. Its id is ignored.", type=click.Path()),
+        option(
+            "--overlap",
+            "If the previous run has not ended: skip the new run, allow both, or replace the old run.",
+            "skip",
+            type=click.Choice(["skip", "allow", "replace"]),
+        ),
+        option(
+            "--missed",
+            "For times when there was no leader: skip them, or run once.",
+            "skip",
+            type=click.Choice(["skip", "run-once"]),
+        ),
+        option("--keep", "Number of ended runs to keep.", 10, type=click.IntRange(1, 100), metavar="N"),
+        dry_run_option,
+    ]
+
+    def add(command: Callable[..., Any]) -> Any:
+        for one in reversed(options):
+            command = one(command)
+        return command
+
+    return add
+
+
 @schedule.command()
 @click.argument("name")
-@click.option(
-    "--cron",
-    required=True,
-    metavar="LINE",
-    help='Cron expression, for example "*/5 * * * *". A sixth field in front: seconds.',
-)
-@click.option("--timezone", default="UTC", metavar="ZONE", help="Time zone, for example Europe/Berlin. Default: UTC.")
-@click.option("--file", required=True, type=click.Path(), help="Job file. Its id is ignored.")
-@click.option(
-    "--overlap",
-    default="skip",
-    type=click.Choice(["skip", "allow", "replace"]),
-    help="If the previous run has not ended: skip the new run, allow both, or replace the old run. Default: skip.",
-)
-@click.option(
-    "--missed",
-    default="skip",
-    type=click.Choice(["skip", "run-once"]),
-    help="For times when there was no leader: skip them, or run once. Default: skip.",
-)
-@click.option("--keep", default=10, type=click.IntRange(1, 100), help="Number of ended runs to keep. Default: 10.")
+@_settings(is_new=True)
 @click.option("--paused", is_flag=True, help="Create the schedule paused.")
 @click.option("--replace", is_flag=True, help="If the schedule exists, replace its job and all its options.")
-@click.option("--project", default="", metavar="NAME", help="Default: that in the job file, or that of your token.")
-def create(
-    name: str,
-    cron: str,
-    timezone: str,
-    file: str,
-    overlap: str,
-    missed: str,
-    keep: int,
-    paused: bool,
-    replace: bool,
-    project: str,
-) -> None:
+@click.option(
+    "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
+)
+def create(name: str, file: str, **settings: Any) -> None:
     """Create a schedule. Its runs are jobs with the id NAME-TIME (UTC).
 
     \b
     Examples:
       tiflow schedule create nightly --cron "30 2 * * *" --timezone Europe/Berlin --file job.toml
-      tiflow schedule create ping --cron "*/10 * * * * *" --file examples/command.toml --overlap replace
+      tiflow schedule create ping --cron "*/10 * * * * *" --file examples/command.toml --dry-run
     """
-    from msgspec import structs
-
     from tiflow.spec.job_file import load_job
 
-    spec = load_job(file, id=name)
-    spec = structs.replace(spec, project=project or spec.project)
-    client = connect()
+    spec, client = load_job(file, id=name), connect()
     with errors_name(file):
-        info = client.schedules.create(
-            name,
-            spec,
-            cron,
-            timezone=timezone,
-            overlap=overlap,
-            missed=missed,
-            keep=keep,
-            paused=paused,
-            replace=replace,
-        )
+        info = client.schedules.create(name, spec, **settings)
     if not print_data(info):
-        echo(f"{'saved' if replace else 'created'} schedule {info.name}; {_next(info)}")
+        _print_saved(info, "saved" if settings["replace"] else "created", settings["dry_run"])
+
+
+@schedule.command()
+@names_argument
+@_settings(is_new=False)
+def update(names: tuple[str, ...], file: str | None, dry_run: bool, **settings: Any) -> int:
+    """Change schedules. Options that are not given keep their values.
+
+    A schedule keeps its runs, and stays paused if it is. A new job file applies from the next run on.
+
+    \b
+    Examples:
+      tiflow schedule update nightly --cron "0 4 * * *" --dry-run
+      tiflow schedule update nightly --file job.toml
+    """
+    if file is None and all(value is None for value in settings.values()):
+        raise click.UsageError("nothing to change; give an option such as --cron or --file")
+
+    def update_one(name: str) -> "ScheduleInfo":
+        if file is None:
+            return connect().schedules.update(name, dry_run=dry_run, **settings)
+        from tiflow.spec.job_file import load_job
+
+        spec = load_job(file, id=name)
+        with errors_name(file):
+            return connect().schedules.update(name, spec=spec, dry_run=dry_run, **settings)
+
+    return for_each(names, update_one, lambda info: _print_saved(info, "updated", dry_run))
+
+
+def _print_saved(info: "ScheduleInfo", done: str, dry_run: bool) -> None:
+    if not dry_run:
+        echo(f"{done} schedule {info.name}; {next_run(info)}")
+        return
+    echo(f"dry run: schedule {info.name} would be {done}")
+    times = "\n".join(in_zone(at_ms, info) for at_ms in info.times_ms)
+    print_settings(info, ("paused", "yes" if info.paused else ""), ("times", times))
 
 
 @schedule.command(name="list", reads=True)
@@ -102,65 +147,47 @@ def list_() -> None:
     Example: tiflow schedule list
     """
     schedules = connect().schedules.list()
-    if print_data(schedules):
-        return
-    print_table(
-        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", "NOTE"),
-        [
-            (
-                one.name,
-                one.cron,
-                one.timezone,
-                "paused" if one.paused else _in(one.next_at_ms),
-                when(one.last_at_ms),
-                sum(run.ended_at_ms is None for run in one.runs),
-                one.runs[0].state if one.runs else "-",
-                one.note or "-",
-            )
-            for one in schedules
-        ],
-    )
+    if not print_data(schedules):
+        print_schedules(schedules)
 
 
 @schedule.command(reads=True)
-@click.argument("name")
-def get(name: str) -> None:
-    """Show a schedule and its latest runs.
+@names_argument
+def get(names: tuple[str, ...]) -> int:
+    """Show schedules and their latest runs.
 
     \b
     Example: tiflow schedule get nightly
     """
+
+    def show(info: "ScheduleInfo") -> None:
+        if info.name != names[0]:
+            echo()
+        print_schedule(info)
+
+    return for_each(names, connect().schedules.get, show)
+
+
+@schedule.command(reads=True)
+@click.argument("name", type=SCHEDULE)
+def runs(name: str) -> None:
+    """List the runs that a schedule keeps, newest first, and how they have ended.
+
+    \b
+    Example: tiflow schedule runs nightly
+    """
     info = connect().schedules.get(name)
-    if print_data(info):
+    if print_data(info.runs):
         return
-    print_fields(
-        [
-            ("name", info.name),
-            ("cron", f"{info.cron} ({info.timezone})"),
-            ("overlap", info.overlap),
-            ("missed", info.missed),
-            ("keep", info.keep),
-            ("next", _next(info).removeprefix("next at ")),
-            ("last", f"{_local(info.last_at_ms, info.timezone)}: {info.note}" if info.last_at_ms else ""),
-        ]
-    )
-    echo()
-    print_table(
-        ("RUN", "STATE", "STARTED", "TOOK"),
-        [
-            (
-                run.id,
-                run.state,
-                when(run.submitted_at_ms),
-                span((run.ended_at_ms - run.submitted_at_ms) / 1_000) if run.ended_at_ms else "-",
-            )
-            for run in info.runs
-        ],
-    )
+    print_runs(info.runs)
+    if info.last_at_ms and not info.note.startswith("started"):
+        note(f"no run at {in_zone(info.last_at_ms, info)}: {info.note}")
+    if failed := next((run for run in info.runs if run.state == "Failed"), None):
+        note(f"to see why a run has failed: tiflow job get {failed.id}")
 
 
 @schedule.command(name="next", reads=True)
-@click.argument("name")
+@click.argument("name", type=SCHEDULE)
 @click.option("--count", default=5, type=click.IntRange(1, 100), help="Number of times to show. Default: 5.")
 def next_(name: str, count: int) -> None:
     """Show the next times of a schedule in its time zone.
@@ -169,91 +196,90 @@ def next_(name: str, count: int) -> None:
     Example: tiflow schedule next nightly --count 10
     """
     info = connect().schedules.get(name, times=count)
-    if print_data(info.times_ms):
-        return
-    if not info.times_ms:
-        echo(_next(info))
-    for at_ms in info.times_ms:
-        echo(_local(at_ms, info.timezone))
+    if not print_data(info.times_ms):
+        echo("\n".join(in_zone(at_ms, info) for at_ms in info.times_ms) or next_run(info), indent=0)
 
 
 @schedule.command()
-@click.argument("name")
-def pause(name: str) -> None:
-    """Pause a schedule: start no new runs. Running jobs continue.
+@names_argument
+@dry_run_option
+def pause(names: tuple[str, ...], dry_run: bool) -> int:
+    """Pause schedules: start no new runs. Running jobs continue.
 
     \b
     Example: tiflow schedule pause nightly
     """
-    info = connect().schedules.pause(name)
-    if not print_data(info):
-        echo(f"schedule {info.name} is paused")
+    if dry_run:
+        return _dry_run(names, "paused")
+    return for_each(names, connect().schedules.pause, lambda info: echo(f"schedule {info.name} is paused"))
 
 
 @schedule.command()
-@click.argument("name")
-def resume(name: str) -> None:
-    """Resume a paused schedule. Times that passed while it was paused are skipped.
+@names_argument
+@dry_run_option
+def resume(names: tuple[str, ...], dry_run: bool) -> int:
+    """Resume paused schedules. Times that passed during the pause are skipped.
 
     \b
     Example: tiflow schedule resume nightly
     """
-    info = connect().schedules.resume(name)
-    if not print_data(info):
-        echo(f"schedule {info.name} is resumed; {_next(info)}")
+    if dry_run:
+        return _dry_run(names, "resumed")
+    return for_each(
+        names, connect().schedules.resume, lambda info: echo(f"schedule {info.name} is resumed; {next_run(info)}")
+    )
 
 
 @schedule.command()
-@click.argument("name")
-def delete(name: str) -> None:
-    """Delete a schedule. Its jobs are kept and continue.
+@names_argument
+@dry_run_option
+def delete(names: tuple[str, ...], dry_run: bool) -> int:
+    """Delete schedules. Their jobs are kept and continue.
 
     \b
     Example: tiflow schedule delete nightly
     """
-    connect().schedules.delete(name)
-    if not print_data({"name": name, "deleted": True}):
-        echo(f"deleted schedule {name}")
+    if dry_run:
+        return _dry_run(names, "deleted")
+
+    def delete_one(name: str) -> Deleted:
+        connect().schedules.delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"deleted schedule {one.name}"))
 
 
 @schedule.command()
-@click.argument("name")
-def trigger(name: str) -> None:
-    """Start a run now and print its id.
+@names_argument
+@dry_run_option
+def trigger(names: tuple[str, ...], dry_run: bool) -> int:
+    """Start a run of each schedule now, and print its id.
 
     This works even if other runs are active or the schedule is paused.
 
     \b
     Example: tiflow job wait $(tiflow schedule trigger nightly)
     """
+    if dry_run:
+        return _dry_run(names, "triggered")
     client = connect()
-    handle = client.schedules.trigger(name)
-    with suppress(TiflowError):  # the run has started, so its id must be printed
-        for event in client.events(handle.id):
-            if event.kind == "warning":
-                echo(f"warning: {event.message}", err=True)
-    if not print_data({"id": handle.id, "uid": handle.uid}):
-        echo(handle.id)
+
+    def start(name: str) -> StartedRun:
+        handle = client.schedules.trigger(name)
+        with suppress(TiflowError):  # the run has started, so its id must be printed
+            for event in client.events(handle.id):
+                if event.kind == "warning":
+                    echo(f"warning: {event.message}", err=True)
+        return StartedRun(handle.id, handle.uid)
+
+    return for_each(names, start, lambda run: echo(run.id))
 
 
-def _next(info: "ScheduleInfo") -> str:
-    if info.paused:
-        return "paused"
-    if info.next_at_ms is None:
-        return "no further times"
-    return f"next at {_local(info.next_at_ms, info.timezone)}, {_in(info.next_at_ms)}"
+def _dry_run(names: tuple[str, ...], done: str) -> int:
+    """Show the schedules as they are now."""
 
+    def show(info: "ScheduleInfo") -> None:
+        active = sum(run.ended_at_ms is None for run in info.runs)
+        echo(f"dry run: schedule {info.name} would be {done} (now: {next_run(info)}; active runs: {active})")
 
-def _in(at_ms: int | None) -> str:
-    import time
-
-    return "-" if at_ms is None else f"in {span(at_ms / 1_000 - time.time())}"
-
-
-def _local(at_ms: int, timezone: str) -> str:
-    from tiflow.spec.cron import show_local
-
-    try:
-        return show_local(at_ms, timezone)
-    except InvalidArgument:  # this machine does not have the time zone
-        return show_local(at_ms, "UTC")
+    return for_each(names, connect().schedules.get, show)

@@ -6,7 +6,9 @@ import click
 
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
+from tiflow.cli.names import SECRET
 from tiflow.cli.output import echo, print_data, print_table, when
+from tiflow.cli.several import Deleted, for_each
 
 
 @click.group(cls=Group)
@@ -27,7 +29,7 @@ def secret() -> None:
 
 
 @secret.command()
-@click.argument("name")
+@click.argument("name", type=SECRET)
 def put(name: str) -> None:
     """Create or replace a secret.
 
@@ -64,13 +66,16 @@ def list_() -> None:
 
 
 @secret.command()
-@click.argument("name")
-def delete(name: str) -> None:
-    """Delete a secret. Tasks that need it fail from now on.
+@click.argument("names", nargs=-1, required=True, type=SECRET, metavar="NAME...")
+def delete(names: tuple[str, ...]) -> int:
+    """Delete secrets. Tasks that need them fail from now on.
 
     \b
     Example: tiflow secret delete payroll/db
     """
-    connect().secrets.delete(name)
-    if not print_data({"name": name}):
-        echo(f"secret {name} is deleted")
+
+    def delete_one(name: str) -> Deleted:
+        connect().secrets.delete(name)
+        return Deleted(name)
+
+    return for_each(names, delete_one, lambda one: echo(f"secret {one.name} is deleted"))

@@ -15,7 +15,7 @@ class Deleted(Struct, frozen=True):
     """The data that a command prints for a thing that it deletes."""
 
     name: str
-    deleted: bool = True  #: False: only a dry run
+    deleted: bool = True
 
 
 def for_each(

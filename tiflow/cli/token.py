@@ -3,7 +3,6 @@
 import os
 import stat
 import sys
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -11,14 +10,21 @@ import click
 
 from tiflow.cli.command import Group, command
 from tiflow.cli.connection import connect
-from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
+from tiflow.cli.names import PROJECT, TOKEN
+from tiflow.cli.output import echo, print_data, print_fields, print_table, when
+from tiflow.cli.several import for_each
 
 if TYPE_CHECKING:
     from tiflow.security.tokens import TokenInfo
 
 ROLE = click.Choice(("viewer", "submitter", "operator", "admin", "metrics"))
 projects_option = click.option(
-    "--project", "projects", multiple=True, metavar="NAME", help="Limit the role to a project; may be repeated."
+    "--project",
+    "projects",
+    multiple=True,
+    type=PROJECT,
+    metavar="NAME",
+    help="Limit the role to a project; may be repeated.",
 )
 
 
@@ -89,18 +95,19 @@ def list_() -> None:
 
 
 @token.command()
-@click.argument("id")
-def revoke(id: str) -> None:
-    """Revoke a token, and end its open streams. Its jobs and schedules continue.
+@click.argument("ids", nargs=-1, required=True, type=TOKEN, metavar="ID...")
+def revoke(ids: tuple[str, ...]) -> int:
+    """Revoke tokens, and end their open streams. Their jobs and schedules continue.
 
     A master whose own token is revoked writes a new one into its data directory.
 
     \b
     Example: tiflow token revoke 3f9a1c07be52
     """
-    info = connect().tokens.revoke(id)
-    if not print_data(info):
-        echo(f"token {info.id} of {info.name} is revoked")
+    from tiflow.security.tokens import parse
+
+    public = [parse(id)[0] or id for id in ids]  # errors may repeat them, and one may be a whole token
+    return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
 
 
 @token.command(local=True)
@@ -149,6 +156,4 @@ def _row(one: "TokenInfo") -> tuple[str, ...]:
 
 
 def _expiry(at_ms: int | None) -> str:
-    if not at_ms:
-        return "never"
-    return f"in {span(left_s)}" if (left_s := at_ms / 1_000 - time.time()) > 0 else when(at_ms)
+    return when(at_ms) if at_ms else "never"

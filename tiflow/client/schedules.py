@@ -58,6 +58,7 @@ class Schedules:
         paused: bool = False,
         replace: bool = False,
         project: str = "",
+        dry_run: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule.
 
@@ -77,6 +78,7 @@ class Schedules:
             paused: Create the schedule in the paused state.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
             project: See `Client.submit`.
+            dry_run: Change nothing, and return the schedule as it would be, with its next five times.
 
         Raises:
             InvalidArgument: An argument is invalid, or `cron` never fires. The message names the argument, its value
@@ -96,8 +98,38 @@ class Schedules:
             paused=paused,
             replaces=replace,
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
+            dry_run=dry_run,
         )
         return self._masters.call(request)
+
+    def update(
+        self,
+        name: str,
+        *,
+        spec: JobSpec | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
+        overlap: str | None = None,
+        missed: str | None = None,
+        keep: int | None = None,
+        dry_run: bool = False,
+    ) -> ScheduleInfo:
+        """Change a schedule. The arguments are those of `create`; those that are None do not change.
+
+        The schedule keeps its runs and its project, and stays paused if it is. Concurrent updates of different
+        settings all take effect.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or `spec` names another project.
+            NotFound: The schedule does not exist.
+        """
+        check_type("name", name, str)
+        if spec is not None:
+            check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
+        token = ids.new_uid(self._rng)
+        return self._masters.call(
+            api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)
+        )
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""

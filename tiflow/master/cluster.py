@@ -21,7 +21,7 @@ from tiflow.master.monitoring.activity import Activity
 from tiflow.master.offload import offload
 from tiflow.master.projects import changed, list_projects, project_info
 from tiflow.master.proposer import Proposer
-from tiflow.master.schedules import find_schedule, orphaned_runs, schedule_info
+from tiflow.master.schedules import find_schedule, orphaned_runs, schedule_info, updated
 from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
 from tiflow.master.storage.service import StorageService
@@ -42,7 +42,10 @@ from tiflow.sched.commands import (
     TriggerSchedule,
     UndrainExecutor,
 )
+from tiflow.sched.draft import Draft
 from tiflow.sched.machine import Machine
+from tiflow.sched.model import Schedule
+from tiflow.sched.schedules import put_schedule
 from tiflow.security.principal import Caller
 from tiflow.spec.cron import fire_times, next_fire_ms, normalize, run_id
 from tiflow.spec.upgrade import pending_upgrade
@@ -59,7 +62,7 @@ from tiflow.spec.views import (
 from tiflow.values import normal_address
 
 PEER_TIMEOUT_S = 1.0
-TIMES_MAX = 100
+TIMES_MAX, DRY_RUN_TIMES = 100, 5
 CLOCKS_SHOWN_MAX = 10  #: executors whose clocks differ most
 
 
@@ -126,9 +129,20 @@ class ClusterService:
             replaces=request.replaces,
             runs=await orphaned_runs(self._jobs.state, request.name, request.spec.project),
         )
+        if request.dry_run:
+            command = await self._proposer.admit(command)
+            schedule = put_schedule(Draft(await self._jobs.read()), command)
+            return schedule_info(
+                self._jobs.state, schedule, await _times(schedule, command.next_at_ms, DRY_RUN_TIMES)
+            )
         schedule = await self._proposer.propose(command)
         leader.wake()
         return schedule_info(self._jobs.state, schedule)
+
+    async def update_schedule(self, request: api.UpdateSchedule, caller: Caller) -> ScheduleInfo:
+        """`Api` holds back other changes of the schedule until this one is applied."""
+        schedule = find_schedule(await self._jobs.read(), request.name)
+        return await self.create_schedule(updated(schedule, request), caller)
 
     async def get_schedule(self, request: api.GetSchedule, caller: Caller) -> ScheduleInfo:
         """Return a schedule with its next run times, at most TIMES_MAX."""
@@ -136,10 +150,7 @@ class ClusterService:
         schedule = find_schedule(state, request.name)
         if schedule.paused or not schedule.next_at_ms:
             return schedule_info(state, schedule)
-        coming = fire_times(schedule.cron, schedule.timezone, schedule.next_at_ms - 1)
-        # the search for a rare date takes milliseconds
-        times = await offload(lambda: list(islice(coming, min(request.times, TIMES_MAX))))
-        return schedule_info(state, schedule, times)
+        return schedule_info(state, schedule, await _times(schedule, schedule.next_at_ms, request.times))
 
     async def list_schedules(self, request: api.ListSchedules, caller: Caller) -> list[ScheduleInfo]:
         """Return all schedules, ordered by name."""
@@ -345,3 +356,9 @@ def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
         "pid": os.getpid(),
     }
     return MasterInfo(**fields | more)
+
+
+async def _times(schedule: Schedule, from_ms: int, count: int) -> list[int]:
+    coming = fire_times(schedule.cron, schedule.timezone, from_ms - 1)
+    # the search for a rare date takes milliseconds
+    return await offload(lambda: list(islice(coming, min(count, TIMES_MAX))))

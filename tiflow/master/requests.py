@@ -39,9 +39,12 @@ from tiflow.rpc.api import (
     CloneJob,
     CreateSchedule,
     DeleteSchedule,
+    PauseSchedule,
     ReadExecutor,
     RenewClient,
     Request,
+    ResumeSchedule,
+    UpdateSchedule,
     check_request_size,
     decode_reply,
     decode_request,
@@ -132,8 +135,9 @@ class Api:
     async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         self._check_leader(kind)
         request = await _decode(kind, data)
-        if type(request) is CreateSchedule or type(request) is DeleteSchedule:
-            # the name must not pass to another project between the check and the command
+        if isinstance(request, (CreateSchedule, UpdateSchedule, PauseSchedule, ResumeSchedule, DeleteSchedule)):
+            # the name must not pass to another project between the check and the command, and an update must not
+            # undo a change that was made after it has read the schedule
             async with self._schedules.setdefault(request.name, asyncio.Lock()):
                 return encode(await self._handle(request, caller))
         return encode(await self._handle(request, caller))
@@ -168,6 +172,8 @@ class Api:
                 project = getattr(reply, "project", project)  # also of an archived job
                 if type(request) is CloneJob and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
+                if getattr(request, "dry_run", False):
+                    subject += " (dry run)"
                 repeats = kind.reads or right.repeats
                 self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
 

@@ -3,14 +3,17 @@
 from collections.abc import Collection, Iterable
 from itertools import chain
 
+from msgspec.structs import replace
+
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.master.slices import in_slices
+from tiflow.rpc.api import CreateSchedule, UpdateSchedule
 from tiflow.sched.commands import FireSchedule, RewindSchedule
 from tiflow.sched.model import JOB_TERMINAL, ArchivedJob, JobState, Schedule
 from tiflow.sched.schedules import first_unhandled, runs_of
 from tiflow.sched.state import State
 from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id, schedule_of
-from tiflow.spec.model import Millis
+from tiflow.spec.model import DEFAULT_PROJECT, Millis
 from tiflow.spec.views import RunInfo, ScheduleInfo
 
 MISSED_AFTER_MS = 60_000  #: a run that is late by more than this was missed; an election takes less time
@@ -78,6 +81,26 @@ def find_schedule(state: State, name: str) -> Schedule:
     if schedule is None:
         raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
     return schedule
+
+
+def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
+    """Return the request that replaces a schedule with its changed copy."""
+    spec = request.job or schedule.spec
+    if spec.project == DEFAULT_PROJECT:
+        spec = replace(spec, project=schedule.spec.project)
+    settings = {
+        key: getattr(schedule if getattr(request, key) is None else request, key)
+        for key in ("cron", "timezone", "overlap", "missed", "keep")
+    }
+    return CreateSchedule(
+        schedule.name,
+        spec,
+        **settings,
+        token=request.token,
+        paused=schedule.paused,
+        replaces=True,
+        dry_run=request.dry_run,
+    )
 
 
 async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:

@@ -375,6 +375,21 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
     token: Text
     paused: bool = False
     replaces: bool = False  #: whether to change the schedule if it exists, which keeps its runs
+    dry_run: bool = False  #: only return the schedule as it would be, with its next times
+
+
+class UpdateSchedule(Request[ScheduleInfo], frozen=True):
+    """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
+
+    name: Text
+    token: Text
+    job: JobSpec | None = None  #: with the default project, it gets that of the schedule
+    cron: Text | None = None
+    timezone: Text | None = None
+    overlap: Text | None = None
+    missed: Text | None = None
+    keep: Count | None = None
+    dry_run: bool = False
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):

@@ -91,6 +91,7 @@ RIGHTS: Final = {
     "ListCheckpoints": _CHECKPOINTS,
     # ---- schedules and projects
     "CreateSchedule": Right(SUBMITTER, adds=True, schedule="name", spec="spec"),
+    "UpdateSchedule": Right(SUBMITTER, adds=True, schedule="name"),  # its project cannot change
     "TriggerSchedule": Right(SUBMITTER, submits=True, schedule="name"),
     "PauseSchedule": _CHANGE_SCHEDULE,
     "ResumeSchedule": _CHANGE_SCHEDULE,

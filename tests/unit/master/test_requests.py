@@ -70,6 +70,7 @@ WRITES = {
     "SubmitJob",
     "TriggerSchedule",
     "UndrainExecutor",
+    "UpdateSchedule",
 }
 
 
