@@ -53,7 +53,7 @@ def test_an_update_changes_only_what_is_given(cluster: Cluster):
     assert run("update s --keep 1 --dry-run")["keep"] == 1
     changed = run("update s --timezone Asia/Tokyo")
     assert [changed[key] for key in ("cron", "timezone", "keep", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", 7, True]
-    (cluster.directory / "new.toml").write_text('argv = ["false"]\nretries = 0\n')
+    (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
     run("update s --file new.toml")
     second = client.schedules.trigger("s")
     assert second.wait(timeout_s=60).project == "research"

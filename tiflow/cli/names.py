@@ -37,7 +37,10 @@ class Name(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.
 def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
     """Return names with their states; of jobs, only the newest ones that contain `start`."""
     from tiflow.cli.connection import connect
+    from tiflow.client.contexts import context_names
 
+    if kind == "context":
+        return ((name, "") for name in context_names())
     client = connect(TIMEOUT_S)
     match kind:
         case "job":

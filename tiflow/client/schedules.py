@@ -12,7 +12,7 @@ from tiflow import ids
 from tiflow.client.options import check_type, in_project
 from tiflow.client.submission import check
 from tiflow.clock import Clock
-from tiflow.errors import NotFound
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.model import JobSpec
@@ -100,7 +100,12 @@ class Schedules:
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request finds the same schedule
             dry_run=dry_run,
         )
-        return self._masters.call(request)
+        try:
+            return self._masters.call(request)
+        except InvalidArgument as error:
+            if "unknown field `dry_run`" in str(error):
+                raise FailedPrecondition("the masters have a release without dry runs; upgrade them") from None
+            raise
 
     def update(
         self,

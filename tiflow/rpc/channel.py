@@ -15,11 +15,20 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
-from tiflow.errors import NoSpace, NotLeader, OutcomeUnknown, Throttled, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import (
+    InvalidArgument,
+    NoSpace,
+    NotLeader,
+    OutcomeUnknown,
+    Throttled,
+    TiflowError,
+    Unauthenticated,
+    Unavailable,
+)
 from tiflow.rpc import api
 from tiflow.rpc.callers import AUTHORIZATION, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
-from tiflow.rpc.tls import Tls, open_channel
+from tiflow.rpc.tls import Tls, fetch_authority, open_channel
 from tiflow.security.tokens import ClientToken
 from tiflow.values import is_loopback
 
@@ -263,6 +272,7 @@ class _Search:
         self._backoff_s = BACKOFF_S_MIN
         self._untried = set(master.addresses)
         self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
+        self._hung_up = ""  #: address of a server that has closed a connection without TLS
         self._answer: TiflowError | None = None  #: the last one from a master, for example that there is no leader
         self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
 
@@ -297,6 +307,8 @@ class _Search:
             self._answer = error
         else:
             self._check_certificate(address, failure.details() or "")
+            if "socket closed" in str(error) and not self._master.uses_tls:
+                self._hung_up = address
         if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
             raise self._verdict(error) from None
         if (
@@ -348,7 +360,18 @@ class _Search:
             )
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
-        may_need_tls = "socket closed" in str(error) and not self._master.uses_tls
-        tls = ", and does it use TLS (--ca-path)" if may_need_tls else ""
         remedy = f"see `tiflow config view {context}`" if context else "name its masters in TIFLOW_MASTER_ADDRS"
-        return Unavailable(f"no master answered at {listed}: {error}; is the cluster up{tls}? {remedy}")
+        if self._hung_up and _speaks_tls(self._hung_up):  # so a retry is useless
+            how = (
+                f"`tiflow config set-context {context} --ca-path FILE`" if context else "--ca-path or TIFLOW_CA_PATH"
+            )
+            return InvalidArgument(f"ca-path: is missing, but {self._hung_up} uses TLS; name its CA with {how}")
+        return Unavailable(f"no master answered at {listed}: {error}; is the cluster up? {remedy}")
+
+
+def _speaks_tls(address: str) -> bool:
+    try:
+        fetch_authority(address, "")
+    except OSError:
+        return False
+    return True
