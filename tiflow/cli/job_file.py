@@ -1,7 +1,42 @@
 """Job files on the command line."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tiflow.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from tiflow.spec.model import JobSpec
+
+set_option = click.option(
+    "--set",
+    "sets",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Override a key of FILE: attempts=5, env.MODE=fast, group.NAME.count=2. VALUE is TOML, or else a string. "
+    "May be repeated.",
+)
+_PART = r'"[^"]+"|[^\s."=]+'
+
+
+def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "JobSpec":
+    """Read a job file, and apply --id, --project and --set. Items in other files are not read. Raises
+    InvalidArgument."""
+    from pathlib import Path
+
+    from tiflow.spec.job_file import parse_job
+    from tiflow.toml import read_toml
+
+    tree = read_toml(file, "job file")
+    for setting in (sets := tuple(sets)):
+        _apply(tree, setting)
+    if project:
+        tree["project"] = project
+    return parse_job(tree, f"{file} with --set" if sets else file, Path(file).parent.resolve(), id)
 
 
 @contextmanager
@@ -13,3 +48,39 @@ def errors_name(file: str) -> Iterator[None]:
         yield
     except InvalidField as error:
         raise error.in_file(file) from None
+
+
+def _apply(tree: dict[str, Any], setting: str) -> None:
+    key, equals, text = setting.partition("=")
+    if not equals or not re.fullmatch(rf"(?:{_PART})(?:\.(?:{_PART}))*", key.strip()):
+        raise InvalidArgument(f"--set {setting}: must be KEY=VALUE, for example attempts=5 or resources.cpu=2")
+    *parents, last = (part.strip('"') for part in re.findall(_PART, key))
+    table: Any = tree
+    for part in parents:
+        if table is tree and part == "group":
+            groups = tree[part] if isinstance(tree.get(part), list) else []
+            table = {str(one.get("name", "main")): one for one in groups if isinstance(one, dict)}
+            if len(parents) < 2 or parents[1] not in table:
+                remedy = f"write group.NAME.KEY with one of {', '.join(table)}" if table else "omit group.NAME"
+                raise InvalidArgument(f"--set {setting}: the file has no such [[group]]; {remedy}")
+        elif not isinstance(table := table.setdefault(part, {}), dict):
+            raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
+    if last in ("items", "items-glob", "items-file", "count") and len(parents) == 2 * (parents[:1] == ["group"]):
+        for other in ("items", "items-glob", "items-file", "count"):  # they exclude each other
+            table.pop(other, None)
+    is_text = parents[-1:] in (["env"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
+    value = _value(text, setting)
+    table[last] = text if is_text and not isinstance(value, str) else value
+
+
+def _value(text: str, setting: str) -> Any:
+    import tomllib
+
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except (ValueError, RecursionError):
+        if text.startswith(("[", '"')):
+            raise InvalidArgument(
+                f"--set {setting}: the value is not TOML; protect its quotes from the shell: --set 'items=[\"a\"]'"
+            ) from None
+        return text

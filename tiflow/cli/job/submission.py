@@ -10,7 +10,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.job.failures import summary
 from tiflow.cli.job.output import open_results, write_results
 from tiflow.cli.job.text import cell, verdict
-from tiflow.cli.job_file import errors_name
+from tiflow.cli.job_file import errors_name, load
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, print_data, print_table
 
@@ -141,13 +141,10 @@ def update(job_id: str, file: str, project: str) -> None:
 
 def _load(file: str, job_id: str, project: str) -> "JobSpec":
     """Load a job file. Warn about groups without tasks, because a misspelled pattern matches nothing."""
-    from msgspec.structs import replace
-
-    from tiflow.spec.job_file import load_job
     from tiflow.spec.sources import with_items
 
-    described = load_job(file, id=job_id)
-    spec = with_items(replace(described, project=project or described.project))
+    described = load(file, job_id, project)
+    spec = with_items(described)
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
