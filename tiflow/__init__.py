@@ -79,6 +79,7 @@ __all__ = [
     "TaskStep",
     "TaskStopped",
     "TiflowError",
+    "Timeline",
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",

@@ -19,7 +19,7 @@ from tiflow.rpc.channel import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
-from tiflow.spec.attempts import JobErrors, TaskAttempts
+from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.model import JobSpec
 from tiflow.spec.views import (
     Checkpoint,
@@ -79,6 +79,10 @@ class Client:
         """Close all connections. Calls that have not returned raise OutcomeUnknown."""
     async def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
         """Submit a job from a description, for example from a job file."""
+    async def check(self, spec: JobSpec) -> JobInfo:
+        """Check a job like `submit`, but do not submit it."""
+    async def clone(self, id: str, *, new_id: str = "") -> JobHandle:
+        """Submit a job again, with the same description and items."""
     async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value."""
     def map(
@@ -168,8 +172,10 @@ class Client:
         """Return the failed tasks of a job, grouped by their errors. Raises NotFound."""
     async def attempts(self, id: str, index: int = 0, *, group: str = "main") -> TaskAttempts:
         """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
+    async def timeline(self, id: str, *, from_ms: int = 0, to_ms: int = 0, limit: int = ATTEMPTS_MAX) -> Timeline:
+        """Return the attempts of a job in the order of their starts."""
     async def tasks(
-        self, id: str, *, group: str = "", state: str = "", start: int = 0, limit: int = 100
+        self, id: str, *, group: str = "", state: str | Iterable[str] = "", start: int = 0, limit: int = 100
     ) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states."""
     def logs(
@@ -182,7 +188,9 @@ class Client:
         follow: bool = False,
         stream: str = "",
         tail_bytes: int = 0,
+        tail_lines: int | None = None,
         since_s: float = 0,
+        timestamps: bool = False,
     ) -> AsyncGenerator[LogChunk]:
         """Yield the output of a task."""
     async def files(self, id: str) -> FileList:

@@ -165,9 +165,14 @@ def when(at_ms: int | None) -> str:
     if not at_ms:
         return "-"
     if is_wide() or given().utc or (given().watch and not sys.stdout.isatty()):
-        return _zoned(at_ms).isoformat("T", "seconds").replace("+00:00", "Z")
+        return iso_time(at_ms)
     ago_s = time.time() - at_ms / 1_000
     return f"in {span(-ago_s)}" if ago_s < -0.5 else f"{span(ago_s)} ago"
+
+
+def iso_time(at_ms: int) -> str:
+    """Format a time as one word, for example `2026-11-25T02:30:00+01:00`."""
+    return _zoned(at_ms).isoformat("T", "seconds").replace("+00:00", "Z")
 
 
 def local_time(at_ms: int) -> str:

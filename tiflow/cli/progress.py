@@ -4,17 +4,23 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tiflow.cli.options import given
+from tiflow.client.progress_bar import ProgressBar
+from tiflow.terminal import size
+
 
 @contextmanager
 def copying(total_bytes: int) -> "Iterator[Callable[[int], None]]":
     """Show the progress of a copy. Yields a function to call with the number of bytes of each part."""
-    if not sys.stderr.isatty():
+    if given().quiet or not sys.stderr.isatty():
         yield lambda size_bytes: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
+    done = 0
 
-    columns = (BarColumn(bar_width=30), DownloadColumn(), TransferSpeedColumn())
-    with Progress(*columns, console=Console(stderr=True)) as progress:
-        bar = progress.add_task("", total=total_bytes)
-        yield lambda size_bytes: progress.advance(bar, size_bytes)
+    def advance(size_bytes: int) -> None:
+        nonlocal done
+        done += size_bytes
+        bar.show(done, total_bytes, f"{size(done)} of {size(total_bytes)}")
+
+    with ProgressBar() as bar:
+        yield advance

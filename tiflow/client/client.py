@@ -50,6 +50,7 @@ from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
 from tiflow.spec.python import reducers
 from tiflow.spec.sources import with_items
+from tiflow.spec.views import JobInfo
 from tiflow.values import parse_addresses
 
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
@@ -207,6 +208,39 @@ class Client(JobMethods):
                 job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
             else:
                 job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
+        return JobHandle(self, job.id, job.uid, _is_awaited=True)
+
+    def check(self, spec: JobSpec) -> JobInfo:
+        """Check a job like `submit`, but do not submit it.
+
+        Returns:
+            The job as it would be. Its `waiting` says for each group how many executors have room, or why none has.
+
+        Raises:
+            InvalidArgument, AlreadyExists, ResourceExhausted: See `submit`.
+        """
+        check_type("spec", spec, JobSpec)
+        spec = replace(with_items(spec), id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
+        check(spec)
+        return self._masters.call(api.CheckJob(spec))
+
+    def clone(self, id: str, *, new_id: str = "") -> JobHandle:
+        """Submit a job again, with the same description and items.
+
+        Args:
+            id: Id of the existing job.
+            new_id: Id of the new job. Default: a generated one.
+
+        Raises:
+            NotFound: The job does not exist.
+            FailedPrecondition: The job is a pool.
+            AlreadyExists, ResourceExhausted: See `submit`.
+        """
+        while not new_id:
+            with suppress(AlreadyExists):  # as in `submit`
+                return self.clone(id, new_id=ids.new_id(self._rng, self._clock.now_ms()))
+        with ids.submission_token() as token:
+            job = self._masters.call(api.CloneJob(id, new_id, token, self._clock.now_ms()))
         return JobHandle(self, job.id, job.uid, _is_awaited=True)
 
     def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:

@@ -26,7 +26,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
-from tiflow.spec.attempts import JobErrors, TaskAttempts
+from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.model import JobSpec
 from tiflow.spec.parse import master_work
 from tiflow.spec.python import calls
@@ -306,22 +306,38 @@ class JobMethods(ClusterMethods):
         """Return a task and its attempts: where and when each ran, and why it ended. Raises NotFound."""
         return self._masters.call(api.GetAttempts(id, group, index))
 
+    def timeline(self, id: str, *, from_ms: int = 0, to_ms: int = 0, limit: int = ATTEMPTS_MAX) -> Timeline:
+        """Return the attempts of a job in the order of their starts.
+
+        Args:
+            id: The job id.
+            from_ms: Only attempts that ran at or after this time.
+            to_ms: Only attempts that ran at or before this time. Default: no end.
+            limit: Maximum number of bars, at most 5,000. If there are more attempts, neighbors are merged.
+
+        Raises:
+            NotFound: The job does not exist.
+        """
+        return self._masters.call(api.GetTimeline(id, from_ms, to_ms, limit))
+
     def tasks(
-        self, id: str, *, group: str = "", state: str = "", start: int = 0, limit: int = 100
+        self, id: str, *, group: str = "", state: str | Iterable[str] = "", start: int = 0, limit: int = 100
     ) -> tuple[TaskInfo, ...]:
         """List the tasks of a job with their states.
 
         Args:
             id: The job id.
             group: Only list tasks of this group, in order of their indexes. Default: all groups, running tasks first.
-            state: Only list tasks in this state, for example "failed". Needs `group` if the job has several.
+            state: Only list tasks in this state, for example "failed", or in these states. Needs `group` if the job
+                has several.
             start: Index of the first task, with `group`.
             limit: Maximum number of tasks.
 
         Raises:
             NotFound: The job or the group does not exist.
         """
-        return self._masters.call(api.ListTasks(id, group, start, limit, own_task(), (state,) if state else ()))
+        states = tuple(sorted(({state} if isinstance(state, str) else set(state)) - {""}))
+        return self._masters.call(api.ListTasks(id, group, start, limit, own_task(), states))
 
     def logs(
         self,
@@ -333,7 +349,9 @@ class JobMethods(ClusterMethods):
         follow: bool = False,
         stream: str = "",
         tail_bytes: int = 0,
+        tail_lines: int | None = None,
         since_s: float = 0,
+        timestamps: bool = False,
     ) -> Iterator[LogChunk]:
         """Yield the output of a task.
 
@@ -350,7 +368,9 @@ class JobMethods(ClusterMethods):
             follow: Wait for the task to start, and continue until it has ended.
             stream: "stdout" or "stderr". Default: both.
             tail_bytes: Only read the last bytes. Default: all.
+            tail_lines: Only read the last lines of each stream. Default: all.
             since_s: Only read the output of the last seconds. Default: all.
+            timestamps: Set `LogChunk.at_ms`. Its precision is a second, or a thousandth of the attempt's age.
 
         Raises:
             NotFound: The job, the task or its output does not exist. The message has the reason.
@@ -374,7 +394,9 @@ class JobMethods(ClusterMethods):
             follow=follow,
             stream=stream,
             tail_bytes=tail_bytes,
+            tail_lines=tail_lines,
             since_ms=round(since_s * 1_000),
+            timestamps=timestamps,
         )
         return read_logs(self, self._executors, id, request)
 

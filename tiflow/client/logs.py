@@ -27,6 +27,7 @@ class LogChunk(Struct, frozen=True):
     stream: str  #: "stdout" or "stderr"
     data: bytes  #: output as it was written
     attempt: int  #: number of the attempt
+    at_ms: int | None = None  #: when it was written, if `timestamps` were requested; None if unknown
 
 
 def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: pb.LogsRequest) -> Iterator[LogChunk]:
@@ -39,7 +40,7 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
             rest = rests.setdefault(executor.uid, copy(request))
             try:
                 for chunk in channels.logs(executor.address, executor.uid, rest):
-                    yield LogChunk(stream=chunk.stream, data=chunk.data, attempt=chunk.attempt)
+                    yield LogChunk(chunk.stream, chunk.data, chunk.attempt, chunk.at_ms or None)
                 return
             except NotFound:
                 continue  # the task ran elsewhere
@@ -48,7 +49,7 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
                     unanswered = error
                 if log_holder(task, request.attempt) == executor.name:
                     break  # others can only have older attempts
-        if not request.follow or client.get(id).ended:
+        if not request.follow or _has_ended(task, request.attempt) or client.get(id).ended:
             if unanswered is not None:
                 raise unanswered
             gone = [executor.name for executor in client.executors() if executor.state == "gone"]
@@ -57,6 +58,10 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
                 f"{why_no_output(_task(client, id, request), request.attempt, gone)}"
             )
         time.sleep(POLL_S)
+
+
+def _has_ended(task: TaskInfo | None, attempt: int) -> bool:
+    return task is not None and (task.state in ("succeeded", "failed") or 0 < attempt < task.attempt)
 
 
 def _task(client: JobMethods, id: str, request: pb.LogsRequest) -> TaskInfo | None:

@@ -6,11 +6,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from tiflow.client.progress_bar import ProgressBar
 from tiflow.terminal import escape
 
 if TYPE_CHECKING:
-    from rich.progress import Progress
-
     from tiflow.spec.views import JobInfo
 
 LINE_EVERY_S = 4.9  #: a little less than the time between two updates of a job that does not change
@@ -93,33 +92,10 @@ def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -
 
 def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
     rate, idle, info = Rate(), _Idle(reasons), None
-    with _progress() as progress:
-        bar = progress.add_task("", total=None, state="", counts="", rate="")
+    with ProgressBar() as bar:
         for info in updates:
             speed = rate.add(time.monotonic(), _ended(info))
-            progress.update(
-                bar,
-                total=info.total,
-                completed=_ended(info),
-                state=info.state,
-                counts=escape(idle.reason(info)) or counts(info),
-                rate=f"{speed:,.0f}/s" if speed >= 10 else f"{speed:.1f}/s",
-            )
+            per_s = f", {speed:,.0f}/s" if speed >= 10 else f", {speed:.1f}/s" if speed else ""
+            bar.show(_ended(info), info.total, f"{info.state}: {idle.reason(info) or counts(info) + per_s}")
     assert info is not None, "a watch begins with the job as it is"
     return info
-
-
-def _progress() -> "Progress":
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
-    return Progress(
-        TextColumn("{task.fields[state]}"),
-        BarColumn(bar_width=30),
-        TextColumn("{task.percentage:>3.0f}%"),
-        TextColumn("{task.fields[counts]}", markup=False),
-        TextColumn("{task.fields[rate]}"),
-        TimeElapsedColumn(),
-        console=Console(stderr=True),
-        redirect_stdout=False,  # the output of other threads would go to stderr
-    )

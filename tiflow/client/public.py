@@ -33,6 +33,7 @@ from tiflow.spec.attempts import Attempt as Attempt
 from tiflow.spec.attempts import ErrorGroup as ErrorGroup
 from tiflow.spec.attempts import JobErrors as JobErrors
 from tiflow.spec.attempts import TaskAttempts as TaskAttempts
+from tiflow.spec.attempts import Timeline as Timeline
 from tiflow.spec.job_file import load_job as load_job
 from tiflow.spec.model import JobSpec as JobSpec
 from tiflow.spec.model import Limits as Limits

@@ -25,6 +25,7 @@ BYTES_MIN = 1 << 10
 _STAMP = struct.Struct("<QQ")
 _STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
 _STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
+_BLOCK_BYTES = 64 << 10
 
 
 def log_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, stream: str) -> str:
@@ -61,6 +62,7 @@ class BoundedLog:
         self._previous_path = ""
         self._began_s = 0.0
         self._stamp_at_s = 0.0
+        self._first_stamp = b""  #: written with the second one, so that a short attempt needs no file for it
         self._lost = False
 
     def write(self, data: bytes) -> None:
@@ -80,6 +82,7 @@ class BoundedLog:
             self._open(self._path)
             self._began_s = time.monotonic()
             self._stamp_at_s = self._began_s + _STAMP_S_MIN
+            self._first_stamp = self._new_stamp()
         elif (now_s := time.monotonic()) >= self._stamp_at_s:
             self._stamp_at_s = now_s + max(_STAMP_S_MIN, (now_s - self._began_s) / _STAMP_AGES)
             self._stamp()
@@ -111,7 +114,11 @@ class BoundedLog:
 
     def _stamp(self) -> None:
         with open(f"{self._path}.at", "ab") as file:
-            file.write(_STAMP.pack(time.time_ns() // 1_000_000, self._base + self._size))
+            file.write(self._first_stamp + self._new_stamp())
+        self._first_stamp = b""
+
+    def _new_stamp(self) -> bytes:
+        return _STAMP.pack(time.time_ns() // 1_000_000, self._base + self._size)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -127,6 +134,7 @@ class LogReader:
         self._at: int | None = None  #: offset of the next byte; None: the oldest available
         self._base: int | None = None  #: offset of the current segment
         self._note = b""  #: message for the user, returned by the next `read`
+        self._read_from = 0  #: offset of what `read` has returned last; of a message: the offset after it
 
     def exists(self) -> bool:
         return os.path.exists(self._path) or bool(self._segments())
@@ -145,6 +153,24 @@ class LogReader:
         if segments:
             self._at = max(segments[0][0], segments[-1][0] + _size(segments[-1][1]) - bytes_max)
 
+    def skip_to_last_lines(self, lines: int) -> None:
+        """Move forward to the last lines."""
+        is_end = True
+        for base, path in reversed(self._segments()):
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+                for start in reversed(range(0, _size(path), _BLOCK_BYTES)):
+                    block = os.pread(file.fileno(), _BLOCK_BYTES, start)
+                    if is_end and not block.endswith(b"\n"):  # the last line is not complete
+                        if not lines:
+                            self._at = base + start + len(block)
+                            return
+                        lines -= 1
+                    is_end = False
+                    if block.count(b"\n") > lines:
+                        self._at = max(self.offset, base + start + len(block.rsplit(b"\n", lines + 1)[0]) + 1)
+                        return
+                    lines -= block.count(b"\n")
+
     def begin_at_time(self, at_ms: int) -> None:
         """Start with the output since `at_ms` (ms since 1970). The precision is a thousandth of the log's age."""
         segments = self._segments()
@@ -160,6 +186,7 @@ class LogReader:
         while True:
             if self._base is None and not self._find_segment():
                 return b""
+            self._read_from = self.offset
             if self._note:
                 note, self._note = self._note, b""
                 return note
@@ -179,6 +206,24 @@ class LogReader:
             if self._at == self._base or not os.path.exists(f"{self._path}.{self._at}"):
                 return b""
             self._base = self._at
+
+    def with_times(self, data: bytes) -> list[tuple[bytes, int, int]]:
+        """Split what `read` has just returned by the times of writing. Return the parts, the offsets after them, and
+        their times in ms since 1970 (0: unknown), which are as precise as the interval of the stamps."""
+        at_ms = 0
+        with contextlib.suppress(FileNotFoundError, IndexError):
+            at_ms = max(0, os.stat(self._segments()[-1][1]).st_mtime_ns // 1_000_000)
+        if stamps := self._stamps():  # without any, all output was written within one interval
+            at_ms = 0
+        parts, start = [], self._read_from
+        for stamp_ms, offset in stamps:
+            if offset >= self.offset:
+                break
+            if offset > start:
+                parts.append((data[start - self._read_from : offset - self._read_from], offset, at_ms))
+                start = offset
+            at_ms = stamp_ms
+        return [*parts, (data[start - self._read_from :], self.offset, at_ms)]
 
     def _find_segment(self) -> bool:
         """Find the segment with the next byte, or the oldest one. Return whether there is any."""

@@ -148,11 +148,15 @@ class Server(ExecutorServicer):  # type: ignore[misc]
                 reader.begin_at_time(time.time_ns() // 1_000_000 - request.since_ms)
             elif request.tail_bytes:
                 reader.begin_at_tail(request.tail_bytes)
+            if request.HasField("tail_lines") and stream not in request.offsets:
+                await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
         while True:
             ended = not self._runs(*task)  # checked before reading, so that the last output is not missed
             for stream, reader in readers:
                 while data := reader.read(LOG_CHUNK_BYTES):
-                    yield pb.LogChunk(stream=stream, data=data, attempt=attempt, end=reader.offset)
+                    parts = reader.with_times(data) if request.timestamps else [(data, reader.offset, 0)]
+                    for part, end, at_ms in parts:
+                        yield pb.LogChunk(stream=stream, data=part, attempt=attempt, end=end, at_ms=at_ms)
             if ended or not request.follow:
                 return
             await asyncio.sleep(FOLLOW_S)

@@ -579,7 +579,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class LogsRequest(_message.Message):
-    __slots__ = ("job_uid", "group", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets")
+    __slots__ = ("job_uid", "group", "index", "attempt", "follow", "stream", "tail_bytes", "since_ms", "offsets", "tail_lines", "timestamps")
     class OffsetsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -596,6 +596,8 @@ class LogsRequest(_message.Message):
     TAIL_BYTES_FIELD_NUMBER: _ClassVar[int]
     SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    TAIL_LINES_FIELD_NUMBER: _ClassVar[int]
+    TIMESTAMPS_FIELD_NUMBER: _ClassVar[int]
     job_uid: int
     group: str
     index: int
@@ -605,7 +607,9 @@ class LogsRequest(_message.Message):
     tail_bytes: int
     since_ms: int
     offsets: _containers.ScalarMap[str, int]
-    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    tail_lines: int
+    timestamps: bool
+    def __init__(self, job_uid: _Optional[int] = ..., group: _Optional[str] = ..., index: _Optional[int] = ..., attempt: _Optional[int] = ..., follow: bool = ..., stream: _Optional[str] = ..., tail_bytes: _Optional[int] = ..., since_ms: _Optional[int] = ..., offsets: _Optional[_Mapping[str, int]] = ..., tail_lines: _Optional[int] = ..., timestamps: bool = ...) -> None: ...
 
 class OutputRequest(_message.Message):
     __slots__ = ("job_uid", "position", "follow")
@@ -632,16 +636,18 @@ class OutputPiece(_message.Message):
     def __init__(self, group: _Optional[str] = ..., index: _Optional[int] = ..., stream: _Optional[str] = ..., data: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
 
 class LogChunk(_message.Message):
-    __slots__ = ("stream", "data", "attempt", "end")
+    __slots__ = ("stream", "data", "attempt", "end", "at_ms")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    AT_MS_FIELD_NUMBER: _ClassVar[int]
     stream: str
     data: bytes
     attempt: int
     end: int
-    def __init__(self, stream: _Optional[str] = ..., data: _Optional[bytes] = ..., attempt: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
+    at_ms: int
+    def __init__(self, stream: _Optional[str] = ..., data: _Optional[bytes] = ..., attempt: _Optional[int] = ..., end: _Optional[int] = ..., at_ms: _Optional[int] = ...) -> None: ...
 
 class DeliverRequest(_message.Message):
     __slots__ = ("job_uid", "sender", "attempt", "to", "first", "messages")

@@ -451,6 +451,13 @@ class ClusterInfo(Struct, frozen=True):
     upgrade: UpgradeInfo | None = None  #: the upgrade that is not finalized yet, if any
 
 
+class CheckpointInfo(Struct, frozen=True):
+    key: str
+    size_bytes: int
+    attempt: int
+    updated_at_ms: int
+
+
 class Checkpoint(Struct, frozen=True):
     """A key-value pair of a job."""
 
@@ -459,6 +466,10 @@ class Checkpoint(Struct, frozen=True):
     size: int  #: length of the value in bytes
     attempt: int  #: attempt that wrote the value
     updated_at_ms: Millis
+
+    @property
+    def info(self) -> CheckpointInfo:
+        return CheckpointInfo(self.key, self.size, self.attempt, self.updated_at_ms)
 
 
 class SecretInfo(Struct, frozen=True):

@@ -1,26 +1,20 @@
 """The fields of the REST API of the TiDB tiflow engine (its `engine/proto/master.proto`), added to our views."""
 
-import re
 import tomllib
 from typing import Any, Literal
 
-from msgspec import Struct, json, msgpack
+from msgspec import Struct, json
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
+from tiflow.spec.masking import masked, masked_config
 from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, MemberInfo
 from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 
 OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
-MASK = "******"
-_SECRET_KEY = re.compile(r"pass|pwd|secret|token|key|credential|auth|dsn", re.IGNORECASE)
-_SECRET_VALUE = re.compile(
-    rf"""((?:{_SECRET_KEY.pattern}|sig)[\w-]{{0,20}} ?= ?)(?:'[^']*'|"[^"]*"|[^\s&;]+)""", re.IGNORECASE
-)
-SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
 TOML_STEPS_MAX = 1_000_000
 
 
@@ -85,10 +79,10 @@ def job_view(info: JobInfo) -> Job:
         "detail": json.encode(members[0].status) if members else b"",
     }
     if info.spec is not None:
-        more["spec"] = _masked(info.spec)
+        more["spec"] = masked(info.spec)
         for group in info.spec.groups[:1]:
             if isinstance(group.work, Framework):
-                more["config"] = json.encode(_masked(msgpack.decode(group.work.config or b"\x80")))
+                more["config"] = json.encode(masked_config(group.work))
             more["selectors"] = tuple(
                 EngineSelector(label=one.key, target=one.values[0], op=one.op.title())  # type: ignore[arg-type]
                 for one in group.selectors
@@ -138,32 +132,3 @@ def _as_json(member: MemberInfo) -> MemberInfo:
     except (TypeError, ValueError, RecursionError) as error:  # msgpack has more types
         return replace(member, status={"unreadable": str(error)})
     return member
-
-
-def _masked(value: Any, name: str = "", depth: int = 0) -> Any:
-    """Return a value for JSON, without binary fields, the values of variables, and what looks like a secret."""
-    if (depth := depth + 1) > SHOWN_DEPTH_MAX:
-        return MASK
-    match value:
-        case Struct():
-            return {key: _masked(one, key, depth) for key, one in asdict(value).items() if not isinstance(one, bytes)}
-        case dict() if name == "secrets":  # of a group: only names. In a config, this key is masked as a whole
-            return value
-        case dict():
-            return {
-                str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else _masked(one, str(key), depth)
-                for key, one in value.items()
-            }
-        case tuple() | list():
-            return [_masked(one, "", depth) for one in value]
-        case str() if len(value) <= SHOWN_CHARS_MAX:
-            return _SECRET_VALUE.sub(rf"\1{MASK}", re.sub(r"\S+", _without_password, value))
-    return value if value is None or isinstance(value, int | float) else MASK
-
-
-def _without_password(word: re.Match[str]) -> str:
-    """Mask `scheme://user:password@host` and `user:password@tcp(host)`. A password may contain `/` and `@`."""
-    login, _, host = word[0].rpartition("@")
-    user = re.match(r".*?://", login) or re.match(r"(?=\w*\(|/)", host)
-    colon = login.find(":", user.end()) if user else -1
-    return word[0] if colon < 0 else f"{login[:colon]}:{MASK}@{host}"

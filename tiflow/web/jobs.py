@@ -20,7 +20,7 @@ from tiflow.spec.job_file import JobFile, parse_job
 from tiflow.spec.model import JobSpec
 from tiflow.spec.parse import parse_labels
 from tiflow.spec.validate import check_job
-from tiflow.spec.views import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
+from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.values import parse_duration_ms
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
@@ -80,13 +80,6 @@ class ScheduleSettings(Parameters, frozen=True):
 
 class NewSchedule(ScheduleSettings, frozen=True, kw_only=True):
     name: str
-
-
-class CheckpointInfo(Struct, frozen=True):
-    key: str
-    size_bytes: int
-    attempt: int
-    updated_at_ms: int
 
 
 class Checkpoints(Struct, frozen=True):
@@ -250,4 +243,4 @@ async def list_checkpoints(call: Call) -> Checkpoints:
         api.ListCheckpoints(api.Holder(call.path["id"]), "", call.position(str, ""), call.query.size)
     )
     token = call.page_token(found[-1].key) if len(found) == call.query.size else ""
-    return Checkpoints([CheckpointInfo(one.key, one.size, one.attempt, one.updated_at_ms) for one in found], token)
+    return Checkpoints([one.info for one in found], token)

@@ -10,10 +10,11 @@ import pytest
 
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.masking import MASK
 from tiflow.spec.views import JobInfo
 from tiflow.web import bulk, results
 from tiflow.web.downloads import read_executor
-from tiflow.web.engine import MASK, EngineJob, job_view, spec_of
+from tiflow.web.engine import EngineJob, job_view, spec_of
 from tiflow.web.guard import Guard
 from tiflow.web.jobs import DryRun
 from tiflow.web.route import Call, has_too_many_values

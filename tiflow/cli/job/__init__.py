@@ -2,18 +2,21 @@
 
 import click
 
-from tiflow.cli.job import control, failures, output, status, submission
+from tiflow.cli.job import control, details, failures, logs, output, results, status, submission, task_list, timeline
 
 
 @click.group(
     commands=[
         submission.run,
         submission.submit,
+        submission.clone,
         submission.update,
         status.list_,
-        status.get,
-        status.tasks,
+        details.get,
+        task_list.tasks,
+        task_list.attempts,
         failures.errors,
+        timeline.timeline,
         status.explain,
         status.events,
         status.story,
@@ -24,9 +27,10 @@ from tiflow.cli.job import control, failures, output, status, submission
         control.retry,
         control.restart,
         control.delete,
-        output.results,
-        output.logs,
+        results.results,
+        logs.logs,
         output.files,
+        output.checkpoints,
     ]
 )
 def job() -> None:

@@ -7,9 +7,9 @@ import click
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
-from tiflow.cli.job.text import cell
+from tiflow.cli.job.text import cell, task_name
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, print_data
+from tiflow.cli.output import echo, note, print_data
 from tiflow.errors import FailedPrecondition
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def errors(job_id: str) -> None:
     Example: tiflow job errors nightly
     """
     found = connect().errors(job_id)
-    if print_data(found):
+    if print_data(found, map(task_name, found.errors)):
         return
     for one in found.errors:
         echo(f"{_headline(one)}\nfirst: {one.group}/{one.index}{_example(one)}")
@@ -37,6 +37,8 @@ def errors(job_id: str) -> None:
         echo(f"… and {found.omitted} more; see `tiflow job results {job_id}`")
     elif not found.errors:
         echo(f"job {job_id} has no failed tasks")
+    for one in found.errors[:1]:
+        note(f"output: `tiflow job logs {job_id} --task {task_name(one)}`")
 
 
 def summary(client: "Client", info: "JobInfo") -> Iterator[str]:

@@ -1,23 +1,13 @@
 """Commands that show the state and the history of jobs."""
 
-from itertools import chain, islice
-from typing import TYPE_CHECKING
-
 import click
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
-from tiflow.cli.job.text import cell, cell_text, took, verdict
+from tiflow.cli.job.text import took, verdict
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, local_time, print_data, print_fields, print_table, span, when
+from tiflow.cli.output import echo, local_time, print_data, print_table, when
 from tiflow.cli.tasks import Task, TaskType
-from tiflow.terminal import size
-
-if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
-
-SHOWN_MEMBERS = 100
-TASK_STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
 
 
 @command(name="list", reads=True)
@@ -54,72 +44,6 @@ def list_(state: str, limit: int, before: int) -> None:
     )
     if jobs.next:
         echo(f"for older jobs: --before {jobs.next}", err=True)
-
-
-@command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-def get(job_id: str) -> None:
-    """Show the state of a job.
-
-    \b
-    Example: tiflow job get nightly
-    """
-    info = connect().get(job_id)
-    if not print_data(info):
-        _show_job(info)
-
-
-@command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--group", default="", help="Only tasks of this group.")
-@click.option("--state", type=click.Choice(TASK_STATES, case_sensitive=False), help="Only tasks in this state.")
-@click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
-@click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of tasks. Default: 100.")
-def tasks(job_id: str, group: str, state: str | None, start: int, limit: int) -> None:
-    """List the tasks of a job.
-
-    Short Python tasks are measured in batches and show an equal share.
-
-    \b
-    Examples:
-      tiflow job tasks nightly --state failed
-      tiflow job tasks nightly --start 500 --limit 20
-    """
-    client = connect()
-    rows = client.tasks(job_id, group=group, start=start, limit=1 if state else limit)  # checks the options
-    info = client.get(job_id)
-    if state:
-        names = [one.name for one in info.groups if one.total and group in ("", one.name)]
-        pages = (client.tasks(job_id, group=name, state=state, start=start, limit=limit) for name in names)
-        rows = tuple(islice(chain.from_iterable(pages), limit))
-    if print_data(rows):
-        return
-    print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "TOOK", "CPU", "MEMORY", "REASON"),
-        [
-            (
-                one.group,
-                one.index,
-                cell(one.item) or "-",
-                one.state,
-                one.attempt or "-",
-                one.executor or "-",
-                "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
-                "-" if one.cpu_s is None else span(one.cpu_s),
-                "-" if one.memory_bytes is None else size(one.memory_bytes),
-                one.reason or "-",
-            )
-            for one in rows
-        ],
-    )
-    for reason in sorted({one.missing for one in rows} - {""}):
-        echo(f"some measurements are unknown: {reason}", err=True)
-    totals = [one.total for one in info.groups if group in ("", one.name)]
-    if len(rows) == limit < sum(totals):
-        if len(totals) > 1:
-            echo("for more tasks: --group NAME --start INDEX", err=True)
-        elif rows[-1].index + 1 < totals[0]:
-            echo(f"for more tasks: --start {rows[-1].index + 1}", err=True)
 
 
 @command(reads=True)
@@ -220,62 +144,3 @@ def wait(job_id: str, timeout_s: float | None) -> int:
     if not print_data(info):
         echo(verdict(info))
     return 0 if info.state == "Finished" else 1
-
-
-def _show_job(info: "JobInfo") -> None:
-    print_fields(
-        [
-            ("id", info.id),
-            ("state", info.state),
-            ("type", info.type),
-            ("project", info.project if info.project != "default" else ""),
-            ("submitted", when(info.submitted_at_ms)),
-            ("started", when(info.started_at_ms)),
-            ("ended", when(info.ended_at_ms)),
-            ("took", took(info)),
-            ("error", info.error),
-            *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
-        ]
-    )
-    echo()
-    if info.members:
-        _show_members(info)
-        return
-    print_table(
-        ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
-        [
-            (
-                one.name,
-                one.total,
-                one.succeeded,
-                one.failed,
-                one.canceled,
-                one.skipped,
-                one.running,
-                one.waiting,
-                span(one.cpu_s),
-                size(one.memory_bytes) if one.memory_bytes else "-",
-            )
-            for one in info.groups
-        ],
-    )
-
-
-def _show_members(info: "JobInfo") -> None:
-    print_table(
-        ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
-        [
-            (
-                one.name,
-                one.state,
-                one.attempt or "-",
-                one.executor or "-",
-                "-" if one.status_age_s is None else f"{span(one.status_age_s)} ago",
-                " ".join(f"{key}={cell(value)}" for key, value in one.status.items()) or "-",
-                cell_text(one.error) or "-",
-            )
-            for one in info.members[:SHOWN_MEMBERS]
-        ],
-    )
-    if len(info.members) > SHOWN_MEMBERS:
-        echo(f"… {len(info.members)} in total; --json shows all")

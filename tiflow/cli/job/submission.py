@@ -1,5 +1,6 @@
 """Commands that send a job file to the cluster."""
 
+from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -8,11 +9,12 @@ import click
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.failures import summary
-from tiflow.cli.job.output import open_results, write_results
-from tiflow.cli.job.text import cell, verdict
-from tiflow.cli.job_file import errors_name, load
+from tiflow.cli.job.results import open_results, output_option, show_results, write_results
+from tiflow.cli.job.text import verdict
+from tiflow.cli.job_file import errors_name, load, set_option
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, print_data, print_table
+from tiflow.cli.options import dry_run_option, given
+from tiflow.cli.output import echo, note, print_data
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle
@@ -23,16 +25,22 @@ SHOWN_RESULTS = 10
 project_option = click.option(
     "--project", default="", metavar="NAME", help="Project of the job. Default: that in FILE, or that of your token."
 )
+id_option = click.option(
+    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
+)
 
 
 @command()
 @click.argument("file", type=click.Path())
-@click.option(
-    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
-)
+@id_option
 @project_option
-@click.option("--output", metavar="FILE", help="Write all results to FILE, as one JSON object per line; -: stdout.")
-def run(file: str, job_id: str, project: str, output: str | None) -> int:
+@set_option
+@output_option
+@click.option("-d", "--detach", is_flag=True, help="Print the id and do not wait, like `tiflow job submit`.")
+@dry_run_option
+def run(
+    file: str, job_id: str, project: str, sets: tuple[str, ...], output: str | None, detach: bool, dry_run: bool
+) -> int:
     """Submit a job, wait for it, and print its results.
 
     Ctrl-C does not stop the job. The exit code is 0 if all tasks succeeded and --output has their results,
@@ -42,55 +50,57 @@ def run(file: str, job_id: str, project: str, output: str | None) -> int:
     Examples:
       tiflow job run examples/wordcount.toml
       tiflow job run examples/wordcount.toml --output counts.jsonl
+      tiflow job run examples/command.toml --set count=2 --set resources.cpu=0.5 --dry-run
     """
-    from tiflow.client.progress import follow
-
-    spec = _load(file, job_id, project)
+    if detach and output is not None:
+        raise click.UsageError("--detach does not wait for results; use --output with `tiflow job results`")
+    spec = _load(file, job_id, project, sets)
     client = connect()
-    with open_results(output) as results_file:
+    with open_results(None if dry_run else output) as results_file:
         with errors_name(file):
+            if dry_run:
+                _show_check(client.check(spec))
+                return 0
             handle = client.submit(spec)
-        echo(f"submitted job {handle.id}", err=True)
-        try:
-            reported: set[tuple[str, int]] = set()
-            info = follow(client.watch(handle.id), lambda: _reasons(client.get(handle.id), reported))
-        except KeyboardInterrupt:
-            echo(
-                f"job {handle.id} has not ended; `tiflow job wait {handle.id}` waits for it, "
-                f"`tiflow job cancel {handle.id}` cancels it",
-                err=True,
-            )
-            raise
-        states = set()
+        if detach:
+            _print_id(handle)
+            return 0
+        info, states = _follow(handle), set()
         if results_file is not None:
             states = write_results(results_file, handle.results(outcomes=True, pickles=False))
-        if not print_data(info):
-            if results_file is None:
-                _show_results(handle, info, {group.name for group in spec.groups if _has_results(group)})
-            for line in summary(client, info) if info.failed else ():
-                echo(line, err=True)
+    if not (output == "-" and given().quiet) and not print_data(info):
+        with_results = {group.name for group in spec.groups if _has_results(group)}
+        if results_file is None:
+            _show_results(handle, info, with_results)
+        for line in summary(client, info) if info.failed else ():
+            echo(line, err=True)
+        if info.succeeded and not (with_results or info.failed):
+            note(f"output: `tiflow job logs {info.id}{' --all' * (info.total > 1)}`")
+    if not given().quiet or info.state != "Finished":
         echo(verdict(info), err=True)
     return 0 if info.state == "Finished" and "failed" not in states else 1
 
 
 @command()
 @click.argument("file", type=click.Path(), required=False)
-@click.option(
-    "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
-)
+@id_option
 @project_option
+@set_option
 @click.option(
     "--from",
     "from_job",
     metavar="OLD",
     help="Start with the checkpoints of this ended long-running job; without FILE, also with its settings.",
 )
-def submit(file: str | None, job_id: str, project: str, from_job: str | None) -> None:
+@dry_run_option
+def submit(
+    file: str | None, job_id: str, project: str, sets: tuple[str, ...], from_job: str | None, dry_run: bool
+) -> None:
     """Submit a job and print its id.
 
     \b
     Examples:
-      tiflow job submit examples/command.toml --id nightly
+      tiflow job submit examples/command.toml --id nightly --set priority=80
       tiflow job submit replicate.toml --id replicate-2 --from replicate
     """
     from msgspec.structs import replace
@@ -99,25 +109,43 @@ def submit(file: str | None, job_id: str, project: str, from_job: str | None) ->
 
     if from_job == "":
         raise click.BadParameter("is empty; name the job to continue", param_hint="--from")
-    if file is None and from_job is None:
+    if file is None and (from_job is None or sets):
         raise click.UsageError("Missing argument 'FILE'.")
-    spec = None if file is None else _load(file, job_id, project)
+    if from_job and dry_run:
+        raise click.UsageError("--dry-run cannot check the checkpoints of --from; remove one of them")
+    spec = None if file is None else _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file or f"job {from_job}"):
         if spec is None:
             old = client.spec(from_job or "")
             master_of(old)
             spec = replace(old, id=job_id, project=project or old.project)
-        handle = client.submit(spec, from_job=from_job or "")
-    if not print_data({"id": handle.id, "uid": handle.uid}):
-        echo(handle.id)
+        if dry_run:
+            _show_check(client.check(spec))
+        else:
+            _print_id(client.submit(spec, from_job=from_job or ""))
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--id", "new_id", default="", metavar="NEW", help="Id of the new job. Default: a new one.")
+def clone(job_id: str, new_id: str) -> None:
+    """Submit a job again, with the same description and items, and print the new id.
+
+    All tasks run again. `tiflow job retry` runs only those that failed.
+
+    \b
+    Example: tiflow job clone nightly --id nightly-2
+    """
+    _print_id(connect().clone(job_id, new_id=new_id))
 
 
 @command()
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("file", type=click.Path())
 @project_option
-def update(job_id: str, file: str, project: str) -> None:
+@set_option
+def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     """Change a long-running job to what FILE says.
 
     The job master checks the new [config] first; if it refuses, nothing changes. Then it restarts, and starts, stops
@@ -126,7 +154,7 @@ def update(job_id: str, file: str, project: str) -> None:
     \b
     Example: tiflow job update replicate replicate.toml
     """
-    spec = _load(file, job_id, project)
+    spec = _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file):
         change = client.update(job_id, spec)
@@ -139,17 +167,51 @@ def update(job_id: str, file: str, project: str) -> None:
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
-def _load(file: str, job_id: str, project: str) -> "JobSpec":
+def _load(file: str, job_id: str, project: str, sets: tuple[str, ...]) -> "JobSpec":
     """Load a job file. Warn about groups without tasks, because a misspelled pattern matches nothing."""
     from tiflow.spec.sources import with_items
 
-    described = load(file, job_id, project)
+    described = load(file, job_id, project, sets)
     spec = with_items(described)
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
             echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
     return spec
+
+
+def _print_id(handle: "JobHandle") -> None:
+    from tiflow.cli.job.records import SubmittedJob
+
+    if not print_data(SubmittedJob(handle.id, handle.uid)):
+        echo(handle.id)
+
+
+def _show_check(info: "JobInfo") -> None:
+    if not print_data(info):
+        tasks = "" if info.long_running else f" with {info.total} task{'s' * (info.total != 1)}"
+        echo(f"would submit job {info.id}{tasks} to project {info.project}")
+        for reason in info.waiting:
+            echo(reason.replace("they are about to be placed", "they would be placed at once"))
+
+
+def _follow(handle: "JobHandle") -> "JobInfo":
+    from tiflow.client.progress import follow
+
+    note(f"submitted job {handle.id}")
+    reported: set[tuple[str, int]] = set()
+    try:
+        updates = handle.client.watch(handle.id)
+        if given().quiet:
+            return deque(updates, maxlen=1)[0]
+        return follow(updates, lambda: _reasons(handle.info(), reported))
+    except KeyboardInterrupt:
+        echo(
+            f"job {handle.id} has not ended; `tiflow job wait {handle.id}` waits for it, "
+            f"`tiflow job cancel {handle.id}` cancels it",
+            err=True,
+        )
+        raise
 
 
 def _has_results(group: "GroupSpec") -> bool:
@@ -166,11 +228,10 @@ def _show_results(handle: "JobHandle", info: "JobInfo", groups: set[str]) -> Non
     # failed tasks are in the summary; in a finished job, an error says why a result cannot be shown
     shown = [result for result in islice(of_groups, SHOWN_RESULTS) if result.ok or info.state == "Finished"]
     results.close()
-    rows = [(one.group, one.index, cell(one.value) if one.ok else f"({one.error})") for one in shown]
-    if rows:
-        print_table(("GROUP", "TASK", "RESULT"), rows)
+    if shown:
+        show_results(handle.client, info.id, shown)
     total = sum(group.total for group in info.groups if group.name in groups)
-    if total > SHOWN_RESULTS and (rows or info.succeeded):
+    if total > SHOWN_RESULTS and (shown or info.succeeded):
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
 
 

@@ -6,7 +6,10 @@ from tiflow.cli.output import span
 from tiflow.terminal import escape
 
 if TYPE_CHECKING:
-    from tiflow.spec.views import JobInfo
+    from tiflow.cli.tasks import Task
+    from tiflow.client.results import Result
+    from tiflow.spec.attempts import Attempt, ErrorGroup
+    from tiflow.spec.views import JobInfo, TaskInfo
 
 CELL_CHARS = 80
 
@@ -27,6 +30,10 @@ def took(info: "JobInfo") -> str:
     if info.ended_at_ms is None or not info.submitted_at_ms:
         return "-"
     return span((info.ended_at_ms - info.submitted_at_ms) / 1_000)
+
+
+def task_name(task: "Attempt | ErrorGroup | Result | Task | TaskInfo") -> str:
+    return f"{task.group}/{task.index}"
 
 
 def cell(value: object) -> str:

@@ -1,0 +1,147 @@
+"""Prints the output of one or several tasks."""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from queue import Empty, Queue
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from tiflow.cli.job.records import LogRecord
+from tiflow.cli.job.task_list import PAGE, each_task, groups_of
+from tiflow.cli.job.text import task_name
+from tiflow.cli.options import given
+from tiflow.cli.output import byte_printer, echo, iso_time, note, print_record
+from tiflow.cli.tasks import Task
+from tiflow.errors import InvalidArgument, NotFound, Unavailable
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.client.logs import LogChunk
+    from tiflow.spec.views import JobInfo, TaskInfo
+
+POLL_S = 1.0
+STREAMS_MAX = 100  #: attempts that are followed at the same time; a master relays 128 for each caller
+LINE_BYTES_MAX = 64 << 10  #: a longer line is split if it has a prefix
+
+
+class LogPrinter:
+    """Prints from the main thread only. `read` is `Client.logs` for the job."""
+
+    def __init__(self, read: "Callable[..., Iterator[LogChunk]]", timestamps: bool) -> None:
+        self._read, self._timestamps = read, timestamps
+        self._write = {"stdout": byte_printer(sys.stdout), "stderr": byte_printer(sys.stderr)}
+        self._as_records = given().format in ("json", "jsonl", "yaml")
+        self._names_tasks = self._has_printed = self._is_incomplete = False
+
+    def print_task(self, task: Task, attempt: int, follow: bool) -> None:
+        for chunk in self._chunks(task, attempt, follow):
+            self._print(task, chunk)
+
+    def print_tasks(self, tasks: "Iterable[TaskInfo]", attempt: int, previous: bool) -> int:
+        """Print one task after the other. Return the exit code."""
+        self._names_tasks = True
+        for one in tasks:
+            if _newest_attempt(one) and (not previous or one.attempt > 1):
+                task = Task(one.group, one.index)
+                for part in self._parts(task, one.attempt - 1 if previous else attempt, follow=False):
+                    self._print(task, part)
+        return self._exit_code()
+
+    def follow_tasks(self, client: "Client", info: "JobInfo", group: str, states: Collection[str]) -> int:
+        """Print each attempt when it starts, until the job has ended. Return the exit code."""
+        if not states and (total := sum(one.total for one in groups_of(info, group))) > PAGE:
+            raise InvalidArgument(f"--all -f: follows at most {PAGE} tasks, got {total}; use --failed or --group")
+        self._names_tasks = True
+        parts: Queue[tuple[Task, LogChunk | Exception | None]] = Queue(STREAMS_MAX)
+        newest: dict[Task, int] = {}
+        left: list[tuple[Task, int]] = []
+        streams, revision, poll_at_s = 0, -1, 0.0
+
+        def copy(task: Task, attempt: int) -> None:
+            for part in self._parts(task, attempt, follow=True):
+                parts.put((task, part))
+            parts.put((task, None))
+
+        while streams or left or not info.ended or revision != info.revision:
+            if time.monotonic() >= poll_at_s:
+                info = client.get(info.id)
+                for one in each_task(client, info, group, states) if info.revision != revision else ():
+                    task, last = Task(one.group, one.index), _newest_attempt(one)
+                    first = newest.get(task, 0) + 1 if revision >= 0 and not states else max(1, last)
+                    left += [(task, number) for number in range(first, last + 1) if number > newest.get(task, 0)]
+                    newest[task] = max(last, newest.get(task, 0))
+                revision, poll_at_s = info.revision, time.monotonic() + POLL_S
+                if streams <= STREAMS_MAX < info.running and not states and len(left) > STREAMS_MAX:
+                    note(f"{STREAMS_MAX} tasks are followed at a time; the others are printed later")
+            while left and streams < STREAMS_MAX:
+                streams += 1
+                threading.Thread(target=copy, args=left.pop(0), daemon=True).start()
+            if streams or not info.ended:
+                with suppress(Empty):
+                    task, part = parts.get(timeout=max(0.0, poll_at_s - time.monotonic()))
+                    if part is None:
+                        streams -= 1
+                    else:
+                        self._print(task, part)
+        return self._exit_code()
+
+    def _parts(self, task: Task, attempt: int, follow: bool) -> "Iterator[LogChunk | Exception]":
+        try:
+            yield from self._chunks(task, attempt, follow)
+        except Exception as error:  # noqa: BLE001  `_print` raises it in the main thread
+            yield error
+
+    def _chunks(self, task: Task, attempt: int, follow: bool) -> "Iterator[LogChunk]":
+        chunks = self._read(task.index, group=task.group, attempt=attempt, follow=follow)
+        return _whole_lines(chunks) if self._names_tasks or self._timestamps else chunks
+
+    def _print(self, task: Task, part: "LogChunk | Exception") -> None:
+        if isinstance(part, NotFound) and "it wrote nothing, or its log was removed" in str(part):
+            return
+        if isinstance(part, NotFound | Unavailable):
+            self._is_incomplete = True
+            echo(f"warning: {task_name(task)}: {str(part).rpartition(' has no output: ')[2]}", err=True)
+            return
+        if isinstance(part, Exception):
+            raise part
+        self._has_printed, data = True, part.data
+        if self._as_records:
+            text = data.decode(errors="replace")
+            print_record(LogRecord(part.stream, part.attempt, text, task.group, task.index, part.at_ms))
+            return
+        prefix = f"[{task_name(task)}] " * self._names_tasks
+        prefix += f"{iso_time(part.at_ms) if part.at_ms else '-'} " * self._timestamps
+        if prefix:
+            data = b"".join(prefix.encode() + line + b"\n" for line in data.removesuffix(b"\n").split(b"\n"))
+        self._write["stderr" if part.stream == "stderr" else "stdout"](data)
+
+    def _exit_code(self) -> int:
+        if not (self._has_printed or self._is_incomplete):
+            note("no such task has output")
+        return int(self._is_incomplete)
+
+
+def _newest_attempt(task: "TaskInfo") -> int:
+    """Return the number of the newest attempt that has started; 0 if none has."""
+    if task.state in ("waiting", "placed"):
+        return max(0, task.attempt - 1)
+    return task.attempt or int(task.state in ("succeeded", "failed"))
+
+
+def _whole_lines(chunks: "Iterable[LogChunk]") -> "Iterator[LogChunk]":
+    """Yield chunks that end with a line, so that lines of different tasks and streams do not mix."""
+    rests: dict[str, LogChunk] = {}
+    for chunk in chunks:
+        data = (rests.pop(chunk.stream).data if chunk.stream in rests else b"") + chunk.data
+        end = data.rfind(b"\n") + 1
+        if len(data) - end > LINE_BYTES_MAX:
+            end = len(data)
+        if end:
+            yield replace(chunk, data=data[:end])
+        if end < len(data):
+            rests[chunk.stream] = replace(chunk, data=data[end:])
+    yield from rests.values()

@@ -1,0 +1,140 @@
+"""`tiflow job logs`: chooses the tasks whose output is printed."""
+
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.job.task_list import each_task, groups_of, in_group
+from tiflow.cli.job.text import task_name
+from tiflow.cli.names import JOB
+from tiflow.cli.output import note
+from tiflow.cli.tasks import Task, TaskType
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.terminal import escape
+from tiflow.values import parse_duration_ms
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.spec.views import JobInfo, TaskInfo
+
+SHOWN_FAILED, SHOWN_GROUPS = 5, 10
+_NUMBER = click.IntRange(0, 1_000_000_000)
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--task", type=TaskType(), help="Task, or member of a long-running job.")
+@click.option("--failed", is_flag=True, help="All tasks that failed.")
+@click.option("--all", "every", is_flag=True, help="All tasks.")
+@click.option("--group", default="", help="Only tasks of this group.")
+@click.option("--attempt", default=0, type=_NUMBER, metavar="N", help="Attempt number. Default: the newest.")
+@click.option("-p", "--previous", is_flag=True, help="The attempt before the current one.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing until the attempt, or with --all the job, ends.")
+@click.option("--tail", type=_NUMBER, metavar="N", help="Only the last N lines of stdout, and of stderr.")
+@click.option("--since", metavar="DURATION", help="Only output of this last period, for example 10m.")
+@click.option("--timestamps", is_flag=True, help="Begin each line with the time when it was written.")
+@click.option("--stdout", "only_stdout", is_flag=True, help="Only stdout.")
+@click.option("--stderr", "only_stderr", is_flag=True, help="Only stderr.")
+def logs(
+    job_id: str,
+    *,
+    task: Task | None,
+    failed: bool,
+    every: bool,
+    group: str,
+    attempt: int,
+    previous: bool,
+    follow: bool,
+    tail: int | None,
+    since: str | None,
+    timestamps: bool,
+    only_stdout: bool,
+    only_stderr: bool,
+) -> int:
+    """Print the output of tasks.
+
+    Without --task, --failed or --all, it prints the only task, the job master, or the first failed tasks; otherwise
+    it asks. Lines of several tasks begin with [GROUP/INDEX].
+
+    Stdout goes to stdout, stderr to stderr. Control characters are escaped on a terminal, but not in a pipe or a
+    file. Timestamps are precise to a second, or to a thousandth of the time for which the attempt had run.
+
+    \b
+    Examples:
+      tiflow job logs nightly --failed --tail 5
+      tiflow job logs nightly --all -f --timestamps
+      tiflow job logs nightly --task convert/3 --previous --stderr
+      tiflow job logs replicate --task worker-0 --since 10m
+    """
+    from tiflow.cli.job.log_printer import LogPrinter
+
+    if bool(task) + failed + every > 1:
+        raise click.UsageError("--task, --failed and --all exclude each other")
+    if attempt and previous:
+        raise click.UsageError("--attempt and --previous exclude each other")
+    since_s = parse_duration_ms(since, "--since", 1, 366 * 86_400_000) / 1_000 if since else 0.0
+    stream = "" if only_stdout == only_stderr else "stdout" if only_stdout else "stderr"
+    task = task.of(group) if task else None
+    client = connect()
+    info = client.get(job_id)
+    read = partial(client.logs, job_id, stream=stream, since_s=since_s, tail_lines=tail, timestamps=timestamps)
+    printer, several = LogPrinter(read, timestamps), None
+    if not (task or failed or every):
+        several = _first_failed(client, info, group)
+        task = None if several else _choose(info, group)
+        if len(several) == 1:
+            task = Task(several[0].group, several[0].index)
+    if task is not None:
+        task = in_group(info, task)
+        printer.print_task(task, _previous(client, job_id, task) if previous else attempt, follow)
+        return 0
+    states = ("failed",) if failed else ()
+    if follow and not (several or info.ended or attempt or previous):
+        return printer.follow_tasks(client, info, group, states)
+    chosen: Iterable[TaskInfo] = several or each_task(client, info, group, states)
+    return printer.print_tasks(chosen, attempt, previous)
+
+
+def _first_failed(client: "Client", info: "JobInfo", group: str) -> "list[TaskInfo]":
+    groups, found = groups_of(info, group), []
+    total, failed = sum(one.total for one in groups), sum(one.failed for one in groups)
+    if total > 1 and failed:
+        with suppress(InvalidArgument):  # masters of the previous release
+            found = list(islice(each_task(client, info, group, ("failed",), page=SHOWN_FAILED), SHOWN_FAILED))
+    if len(found) == 1:
+        note(f"output of failed task {task_name(found[0])}, one of {total} tasks; choose another with --task")
+    elif found:
+        more = "--failed shows all of them" if failed > len(found) else "choose others with --task or --all"
+        note(f"output of {f'{len(found)} of ' * (failed > len(found))}the {failed} failed tasks; {more}")
+    return found
+
+
+def _choose(info: "JobInfo", group: str) -> Task | None:
+    """Return the only task or the job master, or else ask. None: all tasks."""
+    groups = [one for one in groups_of(info, group) if one.total]
+    if not groups:
+        raise NotFound(f"job {info.id} has no output: it has no tasks")
+    if info.long_running and not group:
+        note("output of the job master; choose a worker with --task, or --all")
+    if sum(one.total for one in groups) == 1 or (info.long_running and not group):
+        return Task(groups[0].name, 0)
+    ranges = [f"{one.name}/0" + f" to {one.name}/{one.total - 1}" * (one.total > 1) for one in groups[:SHOWN_GROUPS]]
+    choices = f"job {info.id} has the tasks {', '.join(ranges)}{', …' * (len(groups) > SHOWN_GROUPS)}"
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        raise InvalidArgument(f"{choices}; choose one with --task {groups[0].name}/0, or use --all")
+    answer: Task = click.prompt(escape(f"{choices}. Which one?"), default="all", type=TaskType(), err=True)
+    return None if answer == Task("all", 0) else answer.of(group)
+
+
+def _previous(client: "Client", job_id: str, task: Task) -> int:
+    (found,) = client.tasks(job_id, group=task.group, start=task.index, limit=1)
+    if found.attempt <= 1:
+        raise NotFound(f"task {task_name(task)} of job {job_id} has no previous attempt; remove --previous")
+    return found.attempt - 1

@@ -1,0 +1,29 @@
+"""The data that job commands print and that the client has no type for."""
+
+from typing import Any
+
+from msgspec import Struct
+
+
+class SubmittedJob(Struct, frozen=True):
+    id: str
+    uid: int
+
+
+class JobDescription(Struct, frozen=True):
+    """The description of a job with secrets masked, as in REST."""
+
+    id: str
+    spec: dict[str, Any]
+    config: Any  #: of a long-running job; otherwise None
+
+
+class LogRecord(Struct, frozen=True):
+    """A part of a task's output."""
+
+    stream: str
+    attempt: int
+    data: str
+    group: str
+    index: int
+    at_ms: int | None  #: only with --timestamps

@@ -1,0 +1,170 @@
+"""`tiflow job results`, and the results that `tiflow job run` prints."""
+
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain, islice
+from typing import IO, TYPE_CHECKING, Any
+
+import click
+from click.core import ParameterSource
+
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.job.task_list import PAGE
+from tiflow.cli.job.text import cell, task_name
+from tiflow.cli.names import JOB
+from tiflow.cli.options import FORMATS, given
+from tiflow.cli.output import echo, is_wide, json_line, print_record, print_table
+from tiflow.errors import InvalidArgument, NotFound, TiflowError
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.client.results import Result
+
+FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
+
+
+def _not_a_format(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    if value in FORMATS:
+        raise InvalidArgument(f"--output = {value}: takes a file; write -o {value} for the format, or ./{value}")
+    return value
+
+
+output_option = click.option(
+    "--output", metavar="FILE", callback=_not_a_format, help="Write all results to FILE as JSON lines; -: stdout."
+)
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@output_option
+@click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")
+@click.option("--rerun-lost", is_flag=True, help="Run tasks of an ended job again if their results are lost.")
+def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) -> int:
+    """Print the results of a job.
+
+    Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
+    tasks succeeded and their results could be printed, otherwise 1. `-o table` waits for all results, and
+    shows them with their items.
+
+    Python values are converted: tuples and sets to arrays, dataclasses to objects, and dates, NaN and infinities to
+    strings. Other objects, and values that need a pickle of more than 1 MiB, can only be read in Python: their lines
+    have an error and no value.
+
+    \b
+    Examples:
+      tiflow job results nightly | jq .value
+      tiflow job results nightly --output results.jsonl
+      tiflow job results nightly -o table
+    """
+    client = connect()
+    with open_results(output or "-") as file, _explaining(client, job_id):
+        assert file is not None
+        found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False, rerun_lost=rerun_lost)
+        if file is not sys.stdout.buffer or (format := _format()) in ("json", "jsonl"):
+            states = write_results(file, found)
+        elif format in ("table", "wide"):
+            show_results(client, job_id, ended := list(found))
+            states = {one.state for one in ended}
+        else:
+            states = set()
+            for one in found:
+                print_record(_with_named_floats(one), task_name(one))
+                states.add(one.state)
+    return 0 if states <= {"succeeded"} else 1
+
+
+def show_results(client: "Client", job_id: str, found: "Sequence[Result]") -> None:
+    """Print results as a table, with their items."""
+    items: dict[tuple[str, int], str] = {}
+    for group, index in sorted((one.group, one.index) for one in found):
+        if (group, index) not in items:
+            with suppress(NotFound):  # a pool has dropped the group
+                page = client.tasks(job_id, group=group, start=index, limit=min(len(found), PAGE))
+                items |= {(task.group, task.index): task.item for task in page}
+    text = str if is_wide() else cell
+    rows = [
+        (one.group, one.index, text(items.get((one.group, one.index)) or "-"), _value(one, text)) for one in found
+    ]
+    print_table(("GROUP", "TASK", "ITEM", "RESULT"), rows, wide=() if any(items.values()) else ["ITEM"])
+
+
+def _value(result: "Result", text: Callable[[Any], str]) -> str:
+    return text(result.value) if result.ok else f"({result.error})"
+
+
+def _format() -> str:
+    """Return the format that -o names. The default of this command is jsonl."""
+    context = click.get_current_context()
+    sources = [one.get_parameter_source("format") for one in (context, context.find_root())]
+    return given().format if given().format != "table" or ParameterSource.COMMANDLINE in sources else "jsonl"
+
+
+@contextmanager
+def _explaining(client: "Client", job_id: str) -> Iterator[None]:
+    """Say on stderr why the job waits, whenever none of its tasks runs and the reason is new."""
+    done = threading.Event()
+
+    def explain() -> None:
+        said, pause_s = "", FIRST_EXPLANATION_S
+        while not done.wait(pause_s):
+            with suppress(TiflowError, ValueError):  # the main thread reports errors, and may close the channel
+                info = client.get(job_id)
+                reason = "" if info.running or info.ended else next(iter(info.waiting), "")
+                if reason not in ("", said):
+                    echo(f"waiting for job {job_id}: {reason}", err=True)
+                said, pause_s = reason, NEXT_EXPLANATION_S
+
+    if not given().quiet:
+        threading.Thread(target=explain, daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
+
+
+def _with_named_floats(result: "Result") -> dict[str, Any]:
+    from tiflow.spec.python.json_copy import with_named_floats
+
+    return {**vars(result), "value": with_named_floats(result.value)}
+
+
+@contextmanager
+def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
+    """Open the file for results before the job is submitted, so that a wrong name is found first. It keeps its
+    content until `write_results` has results."""
+    if output is None:
+        yield None
+    elif output == "-":
+        yield sys.stdout.buffer
+    else:
+        try:
+            file = open(output, "ab")  # noqa: SIM115  closed below
+        except OSError as error:
+            raise InvalidArgument(
+                f"--output = {output}: cannot be written ({error.strerror}); use another file, or - for stdout"
+            ) from None
+        with file:
+            yield file
+
+
+def write_results(file: IO[bytes], results: "Iterable[Result]") -> set[str]:
+    """Write results as JSON lines, with a warning about the first one that is missing. Return their states."""
+    states: set[str] = set()
+    first = list(islice(results := iter(results), 1))
+    if file is not sys.stdout.buffer:
+        with suppress(OSError):  # a pipe or a device
+            file.truncate(0)
+    for result in chain(first, results):
+        line = json_line(result)
+        if b"null" in line and result.value is not None:
+            line = json_line(_with_named_floats(result))
+        file.write(line)
+        if file is sys.stdout.buffer:
+            file.flush()  # a program that reads from a pipe gets each result immediately
+        if result.state == "failed" and "failed" not in states:
+            echo(f"warning: results are missing; first: {result.group}/{result.index}: {result.error}", err=True)
+        states.add(result.state)
+    return states

@@ -1,0 +1,155 @@
+"""Commands that show tasks and their attempts."""
+
+from collections.abc import Collection, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.job.text import cell, cell_text, task_name
+from tiflow.cli.names import EXECUTOR, JOB
+from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
+from tiflow.cli.tasks import Task, TaskType
+from tiflow.errors import InvalidArgument, NotFound
+from tiflow.terminal import size
+
+if TYPE_CHECKING:
+    from tiflow.client.client import Client
+    from tiflow.spec.attempts import Attempt
+    from tiflow.spec.views import GroupProgress, JobInfo, TaskInfo
+
+PAGE = 1_000
+STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "skipped")
+_MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
+
+
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--group", default="", help="Only tasks of this group.")
+@click.option("--state", multiple=True, metavar="STATE,...", help=f"Only tasks in these states: {', '.join(STATES)}.")
+@click.option("--executor", default="", type=EXECUTOR, metavar="NAME", help="Only tasks that ran there last.")
+@click.option("--start", default=0, type=click.IntRange(0), help="First index to show. Default: 0.")
+@click.option("--limit", default=100, type=click.IntRange(1, PAGE), help="Maximum number of tasks. Default: 100.")
+def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start: int, limit: int) -> None:
+    """List the tasks of a job.
+
+    Short Python tasks are measured in batches and show an equal share. An EXIT of -N means signal N.
+
+    \b
+    Examples:
+      tiflow job tasks nightly --state failed,canceled --executor e7
+      tiflow job tasks nightly --start 500 --limit 20
+    """
+    states = {one.strip().lower() for text in state for one in text.split(",")}
+    if unknown := states - set(STATES):
+        raise InvalidArgument(f"--state = {min(unknown)!r}: must be one of {', '.join(STATES)}")
+    client = connect()
+    rows = client.tasks(job_id, group=group, start=start, limit=1 if states or executor else limit)  # checks options
+    info = client.get(job_id)
+    if executor:
+        found = each_task(client, info, group, states or set(STATES) - {"waiting", "skipped"}, start)
+        rows = tuple(islice((one for one in found if one.executor == executor), limit))
+    elif states:
+        rows = tuple(islice(each_task(client, info, group, states, start, limit), limit))
+    if print_data(rows, map(task_name, rows)):
+        return
+    print_table(
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", *_MEASURED),
+        [
+            (
+                one.group,
+                one.index,
+                cell(one.item) or "-",
+                one.state,
+                one.attempt or "-",
+                one.executor or "-",
+                *_measured(one),
+            )
+            for one in rows
+        ],
+    )
+    for reason in sorted({one.missing for one in rows} - {""}):
+        echo(f"some measurements are unknown: {reason}", err=True)
+    totals = [one.total for one in info.groups if group in ("", one.name)]
+    if len(rows) == limit < sum(totals):
+        if len(totals) > 1:
+            note("for more tasks: --group NAME --start INDEX")
+        elif rows[-1].index + 1 < totals[0]:
+            note(f"for more tasks: --start {rows[-1].index + 1}")
+
+
+@command(reads=True)
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.option("--task", type=TaskType(), help="Task, or member of a long-running job. Default: the first one.")
+def attempts(job_id: str, task: Task | None) -> None:
+    """Show one task with all its attempts: where each ran, and why it ended.
+
+    \b
+    Example: tiflow job attempts nightly --task convert/3
+    """
+    client = connect()
+    task = in_group(client.get(job_id), task or Task("", 0))
+    found = client.attempts(job_id, task.index, group=task.group)
+    if print_data(found, (one.attempt for one in found.attempts)):
+        return
+    reason = "" if found.attempts else found.task.reason
+    print_fields(
+        [("task", task_name(task)), ("item", found.task.item), ("state", found.task.state), ("reason", reason)]
+    )
+    echo()
+    print_table(
+        ("ATTEMPT", "OUTCOME", "EXECUTOR", "PLACED", "STARTED", "ENDED", *_MEASURED),
+        [
+            (
+                one.attempt,
+                one.outcome,
+                one.executor,
+                *map(when, (one.placed_at_ms, one.started_at_ms, one.ended_at_ms)),
+                *_measured(one),
+            )
+            for one in found.attempts
+        ],
+        wide=("PLACED", "ENDED"),
+    )
+    for why in found.missing.values():
+        echo(f"some measurements are unknown: {why}", err=True)
+
+
+def groups_of(info: "JobInfo", group: str) -> "list[GroupProgress]":
+    """Return the group with this name; with "", all groups. Raises NotFound."""
+    found = [one for one in info.groups if group in ("", one.name)]
+    if not found:
+        names = ", ".join(one.name for one in info.groups[:20])
+        missing = f"group {group} of job {info.id} not found; its groups are {names}"
+        raise NotFound(missing if names else f"job {info.id} has no tasks")
+    return found
+
+
+def in_group(info: "JobInfo", task: Task) -> Task:
+    """Return the task with the name of its group, which by default is the first one. Raises NotFound."""
+    return Task(groups_of(info, task.group)[0].name, task.index)
+
+
+def each_task(
+    client: "Client", info: "JobInfo", group: str, states: Collection[str], start: int = 0, page: int = PAGE
+) -> "Iterator[TaskInfo]":
+    """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
+    for one in groups_of(info, group):
+        counts = {state: getattr(one, "running" if state == "placed" else state) for state in states}
+        index = start if not states or any(counts.values()) else one.total
+        while index < one.total:
+            found = client.tasks(info.id, group=one.name, state=states, start=index, limit=page)
+            yield from found
+            index = found[-1].index + 1 if len(found) == page else one.total
+
+
+def _measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:
+    return (
+        "-" if one.duration_ms is None else span(one.duration_ms / 1_000),
+        "-" if one.cpu_s is None else span(one.cpu_s),
+        "-" if one.memory_bytes is None else size(one.memory_bytes),
+        "-" if one.exit_code is None else one.exit_code,
+        (one.reason if is_wide() else cell_text(one.reason)) or "-",
+    )

@@ -1,0 +1,47 @@
+"""A progress bar for a terminal. Importing rich for this one line would take longer than a short job."""
+
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import Self
+
+from tiflow.terminal import escape
+
+WIDTH, REDRAW_S = 20, 0.2
+
+
+class ProgressBar:
+    """A line on stderr that a thread redraws, and that is erased at the end."""
+
+    def __init__(self) -> None:
+        self._began_s, self._share, self._text, self._line = time.monotonic(), 0.0, "", ""
+        self._done = threading.Event()
+        self._thread = threading.Thread(target=self._redraw, name="tiflow-progress", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._done.set()
+        self._thread.join()
+        self._write("")
+
+    def show(self, done: int, total: int, text: str) -> None:
+        self._share, self._text = min(1.0, done / total) if total else 0.0, text
+
+    def _redraw(self) -> None:
+        while not self._done.wait(REDRAW_S):
+            minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
+            bar = ("█" * int(self._share * WIDTH)).ljust(WIDTH, "░")
+            self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
+
+    def _write(self, line: str) -> None:
+        if line != self._line:
+            self._line = line
+            with suppress(OSError, ValueError):  # the terminal is gone
+                columns = os.get_terminal_size(sys.stderr.fileno()).columns or 80
+                sys.stderr.write(f"\r{line[: columns - 1]}\x1b[K")
+                sys.stderr.flush()
