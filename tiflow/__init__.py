@@ -55,6 +55,7 @@ __all__ = [
     "LogChunk",
     "MasterInfo",
     "MemberInfo",
+    "MemberReply",
     "MoveInfo",
     "NotFound",
     "OutcomeUnknown",

@@ -86,7 +86,7 @@ def test_failures_are_explained_while_their_executor_is_gone_and_after_it_return
     line = f"3 \N{MULTIPLICATION SIGN} exit code 3: cannot open file …, all on {name}\n"
     assert line in run.stderr
     logs = cluster.cli("job", "logs", "j", check=True).stderr
-    assert re.match(r"output of failed task main/[123], one of 5 tasks.*/data/[abc]\n", logs, re.DOTALL)
+    assert re.match(r"output of the 4 failed tasks.*\n\[main/3\] cannot open file /data/c\n", logs, re.DOTALL)
 
     cluster.kill(name, signal.SIGTERM)
     eventually(lambda: http("GET", "jobs/j/timeline")["missing"] == {name: f"executor {name} is gone"})

@@ -32,7 +32,18 @@ from tiflow.spec.parse import master_work
 from tiflow.spec.python import calls
 from tiflow.spec.python.encoding import decode_plain
 from tiflow.spec.update import master_of
-from tiflow.spec.views import Ended, Explanation, JobChange, JobEvent, JobInfo, JobPage, JobStory, JobUpdate, TaskInfo
+from tiflow.spec.views import (
+    Ended,
+    Explanation,
+    JobChange,
+    JobEvent,
+    JobInfo,
+    JobPage,
+    JobStory,
+    JobUpdate,
+    MemberReply,
+    TaskInfo,
+)
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 LIST_MAX = 1_000
@@ -414,6 +425,19 @@ class JobMethods(ClusterMethods):
             job_uid=file.job_uid, group=file.group, index=file.index, attempt=file.attempt, file=file.name
         )
         return self._executors.read(file.address, request)
+
+    def ask(self, id: str, path: str) -> MemberReply:
+        """Send a GET request to a member of a long-running job, and return its answer.
+
+        Args:
+            id: The job id.
+            path: A route of the job master, or workers/NAME/PATH. It may have a query.
+
+        Raises:
+            NotFound: The job or the worker does not exist.
+            FailedPrecondition: The job has no job master, or the member does not run.
+        """
+        return self._masters.call(api.ReadMember(id, path))
 
     def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job.

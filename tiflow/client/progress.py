@@ -91,11 +91,13 @@ def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -
 
 
 def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
-    rate, idle, info = Rate(), _Idle(reasons), None
+    rate, idle, info, said = Rate(), _Idle(reasons), None, ""
     with ProgressBar() as bar:
         for info in updates:
             speed = rate.add(time.monotonic(), _ended(info))
             per_s = f", {speed:,.0f}/s" if speed >= 10 else f", {speed:.1f}/s" if speed else ""
-            bar.show(_ended(info), info.total, f"{info.state}: {idle.reason(info) or counts(info) + per_s}")
+            bar.show(_ended(info), info.total, f"{info.state}: {counts(info)}{per_s}")
+            if (reason := idle.reason(info)) not in ("", said):
+                bar.say(said := reason)
     assert info is not None, "a watch begins with the job as it is"
     return info

@@ -4,6 +4,7 @@ import os
 import sys
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from typing import Self
 
@@ -17,6 +18,7 @@ class ProgressBar:
 
     def __init__(self) -> None:
         self._began_s, self._share, self._text, self._line = time.monotonic(), 0.0, "", ""
+        self._messages: deque[str] = deque()
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._redraw, name="tiflow-progress", daemon=True)
 
@@ -32,6 +34,10 @@ class ProgressBar:
     def show(self, done: int, total: int, text: str) -> None:
         self._share, self._text = min(1.0, done / total) if total else 0.0, text
 
+    def say(self, message: str) -> None:
+        """Print a line above the bar, where it is not cut."""
+        self._messages.append(message)
+
     def _redraw(self) -> None:
         while not self._done.wait(REDRAW_S):
             minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
@@ -39,9 +45,11 @@ class ProgressBar:
             self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
 
     def _write(self, line: str) -> None:
-        if line != self._line:
-            self._line = line
-            with suppress(OSError, ValueError):  # the terminal is gone
-                columns = os.get_terminal_size(sys.stderr.fileno()).columns or 80
-                sys.stderr.write(f"\r{line[: columns - 1]}\x1b[K")
-                sys.stderr.flush()
+        with suppress(OSError, ValueError):  # the terminal is gone
+            while self._messages:
+                self._line = ""
+                sys.stderr.write(f"\r\x1b[K{escape(self._messages.popleft())}\n")
+            if line != self._line:
+                self._line, columns = line, os.get_terminal_size(sys.stderr.fileno()).columns or 80
+                sys.stderr.write(f"\r{line[: columns - 3]}\x1b[K")  # with room for the echo of Ctrl-C
+            sys.stderr.flush()

@@ -1,4 +1,5 @@
-"""The service for attempts and failures. It asks executors for their measurements (`exec/attempts.py`)."""
+"""The service for attempts and failures. It asks executors for their measurements (`exec/attempts.py`), and passes
+requests on to running members."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
@@ -8,7 +9,7 @@ from itertools import islice
 import grpc
 from msgspec import msgpack
 
-from tiflow.errors import NotFound
+from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master import attempt_views as views
 from tiflow.master.access.shown import shown_tasks
 from tiflow.master.error_groups import job_errors
@@ -27,7 +28,8 @@ from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
 from tiflow.security.principal import Caller
 from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
-from tiflow.spec.views import TaskInfo
+from tiflow.spec.views import MemberReply, TaskInfo
+from tiflow.web.members import ask_member, route_to_member
 
 ASK_S = 3.0  #: for all executors together
 CALLS_MAX = 32  #: concurrent calls of one request
@@ -85,6 +87,18 @@ class AttemptService:
         state, job = await self._find(request.id)
         has_failed = any(group.failed for group in state.groups_of(job))
         return await offload(partial(job_errors, self._copy(state, job, 0 if has_failed else job.result_rows), job))
+
+    async def read_member(self, request: api.ReadMember, caller: Caller) -> MemberReply:
+        state, job = await self._find(request.id)
+        if not job.spec.framework:
+            raise FailedPrecondition(f"job {job.id} has no job master; only long-running jobs answer requests")
+        path, _, query = request.path.removeprefix("/").partition("?")
+        message = pb.AskMemberRequest(method="GET", query=query)
+        try:
+            reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
+        except Unavailable as error:  # which would mean to the client that no master answers
+            raise FailedPrecondition(f"{error}; see `tiflow job get {job.id}`") from None
+        return MemberReply(reply.status or 200, reply.body)
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
         state, name = await self._service.read(), request.name

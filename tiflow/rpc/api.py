@@ -36,6 +36,7 @@ from tiflow.spec.views import (
     JobStory,
     JobUpdate,
     MasterInfo,
+    MemberReply,
     MoveInfo,
     PoolInfo,
     ProjectInfo,
@@ -153,6 +154,14 @@ class RestartJob(Request[JobInfo], frozen=True):
     id: Text
     token: Text
     member: Text = ""  #: `master` or the name of a worker; "": all members
+
+
+class ReadMember(Request[MemberReply], frozen=True):
+    """Send a GET request to a member of a framework job. Other methods are not offered: clients repeat requests."""
+
+    reads = True
+    id: Text
+    path: Text  #: as below /api/v1/jobs/ID/, with the query
 
 
 class UpdateJob(Request[JobChange], frozen=True):

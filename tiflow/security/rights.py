@@ -77,6 +77,7 @@ RIGHTS: Final = {
     "ExplainJob": _VIEW_JOB,
     "JobEvents": _VIEW_JOB,
     "GetJobStory": _VIEW_JOB,
+    "ReadMember": _VIEW_JOB,
     # ---- pools, workers and checkpoints
     "AddGroup": Right(SUBMITTER, repeats=True, adds=True, uid="uid"),
     "CloseGroups": _CHANGE_POOL,

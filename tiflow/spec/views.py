@@ -40,6 +40,13 @@ class MemberInfo(Struct, frozen=True):
     status_age_s: float | None = None  #: seconds since the member reported its status; None if it has not
 
 
+class MemberReply(Struct, frozen=True):
+    """The answer of a job master or a worker to a request."""
+
+    status: int  #: HTTP status
+    body: bytes  #: content of the answer
+
+
 class JobChange(Struct, frozen=True):
     """The outcome of `Client.update`."""
 

@@ -64,30 +64,37 @@ class MemberRoutes:
             return error_response(error)
 
     async def _forward(self, request: Request) -> Response:
-        state = self._state()
-        job = state.jobs.get(request.path_params["id"])
-        if job is None or not job.spec.framework:
-            raise NotFound(
-                f"path {request.path_params['path'][:128]!r} of job {request.path_params['id'][:128]} not found: it "
-                "is not a route in /openapi.json, and there is no job master that could serve it"
-            )
-        name, group, index, path = _target(state, job, request.path_params["path"])
         message = pb.AskMemberRequest(
-            job_uid=job.uid,
-            to=name,
             method=request.method,
-            path=path,
             query=request.url.query,
             headers=dict([(key, value) for key, value in request.headers.items() if key not in _SKIP][:HEADERS_MAX]),
-            body=await read_body(request, BODY_BYTES_MAX),
         )
-        stub = self._channels.executor(_address(state, job, name, group, index))
-        try:
-            reply = await stub.AskMember(message, timeout=ANSWER_TIMEOUT_S)
-        except grpc.RpcError as failure:
-            raise from_rpc_error(failure, write=request.method not in ("GET", "HEAD")) from None
+        address = route_to_member(self._state(), request.path_params["id"], request.path_params["path"], message)
+        message.body = await read_body(request, BODY_BYTES_MAX)
+        reply = await ask_member(self._channels, address, message)
         headers = {key: value for key, value in reply.headers.items() if key.lower() not in _SKIP}
         return Response(reply.body, reply.status or 200, headers)
+
+
+def route_to_member(state: State, job_id: str, path: str, message: pb.AskMemberRequest) -> str:
+    """Set the receiver and path of a message. Return the address of its executor. Raises NotFound, Unavailable."""
+    job = state.jobs.get(job_id)
+    if job is None or not job.spec.framework:
+        raise NotFound(
+            f"path {path[:128]!r} of job {job_id[:128]} not found: it is not a route in /openapi.json, and there is "
+            "no job master that could serve it"
+        )
+    message.job_uid = job.uid
+    message.to, group, index, message.path = _target(state, job, path)
+    return _address(state, job, message.to, group, index)
+
+
+async def ask_member(channels: Channels, address: str, message: pb.AskMemberRequest) -> pb.AskMemberReply:
+    try:
+        reply: pb.AskMemberReply = await channels.executor(address).AskMember(message, timeout=ANSWER_TIMEOUT_S)
+    except grpc.RpcError as failure:
+        raise from_rpc_error(failure, write=message.method not in ("GET", "HEAD")) from None
+    return reply
 
 
 def _target(state: State, job: Job, path: str) -> tuple[str, str, int, str]:

@@ -31,6 +31,7 @@ from tiflow.cli.job import control, details, failures, logs, output, results, st
         logs.logs,
         output.files,
         output.checkpoints,
+        output.ask,
     ]
 )
 def job() -> None:

@@ -121,7 +121,7 @@ class LogPrinter:
 
     def _exit_code(self) -> int:
         if not (self._has_printed or self._is_incomplete):
-            note("no such task has output")
+            note("these tasks have no output")
         return int(self._is_incomplete)
 
 

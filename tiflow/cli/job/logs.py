@@ -98,6 +98,9 @@ def logs(
     states = ("failed",) if failed else ()
     if follow and not (several or info.ended or attempt or previous):
         return printer.follow_tasks(client, info, group, states)
+    if failed and not info.failed:
+        note(f"job {job_id} has no failed tasks")
+        return 0
     chosen: Iterable[TaskInfo] = several or each_task(client, info, group, states)
     return printer.print_tasks(chosen, attempt, previous)
 

@@ -1,5 +1,6 @@
-"""Commands that fetch what tasks have produced: files and checkpoints."""
+"""Commands that fetch what tasks have produced: files, checkpoints and answers."""
 
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -8,7 +9,8 @@ import click
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, print_data, print_table, when
+from tiflow.cli.options import given
+from tiflow.cli.output import byte_printer, echo, print_data, print_error, print_table, when
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
 from tiflow.terminal import size
@@ -60,18 +62,38 @@ def files(job_id: str, task: Task | None, group: str, directory: str | None) -> 
 
 @command(reads=True)
 @click.argument("job_id", metavar="ID", type=JOB)
-@click.option("--member", default="master", metavar="NAME", help="Checkpoints of this worker. Default: master.")
-def checkpoints(job_id: str, member: str) -> None:
+@click.option("--prefix", default="", help="Only keys that begin with this.")
+def checkpoints(job_id: str, prefix: str) -> None:
     """List the checkpoints of a long-running job, without their values.
 
     \b
     Example: tiflow job checkpoints replicate
     """
-    stored = connect().checkpoints(job_id, holder="" if member == "master" else member)
-    found = tuple(one.info for one in stored.list())
+    found = tuple(one.info for one in connect().checkpoints(job_id).list(prefix))
     if not print_data(found, (one.key for one in found)):
         rows = [(one.key, size(one.size_bytes), one.attempt, when(one.updated_at_ms)) for one in found]
         print_table(("KEY", "SIZE", "ATTEMPT", "UPDATED"), rows)
+
+
+@command()
+@click.argument("job_id", metavar="ID", type=JOB)
+@click.argument("path")
+def ask(job_id: str, path: str) -> int:
+    """Send a GET request to a job master or a worker, and print the answer.
+
+    PATH is a route of the job master, or workers/NAME/PATH. The exit code is 1 if the answer has an error status.
+    Use the REST API for other methods.
+
+    \b
+    Example: tiflow job ask replicate progress
+    """
+    reply = connect().ask(job_id, path)
+    if not (given().format in ("json", "jsonl", "yaml") and print_data(reply)):
+        is_open = sys.stdout.isatty() and not reply.body.endswith(b"\n")
+        byte_printer(sys.stdout)(reply.body + b"\n" * is_open)
+    if reply.status >= 400:
+        print_error(f"the answer to {path} has the status {reply.status}")
+    return int(reply.status >= 400)
 
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:

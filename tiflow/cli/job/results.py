@@ -92,7 +92,9 @@ def show_results(client: "Client", job_id: str, found: "Sequence[Result]") -> No
 
 
 def _value(result: "Result", text: Callable[[Any], str]) -> str:
-    return text(result.value) if result.ok else f"({result.error})"
+    if not result.ok:
+        return f"({result.error})"
+    return "-" if result.value is None else text(result.value)
 
 
 def _format() -> str:

@@ -192,7 +192,7 @@ def _show_check(info: "JobInfo") -> None:
         tasks = "" if info.long_running else f" with {info.total} task{'s' * (info.total != 1)}"
         echo(f"would submit job {info.id}{tasks} to project {info.project}")
         for reason in info.waiting:
-            echo(reason.replace("they are about to be placed", "they would be placed at once"))
+            echo(reason.replace("; they are about to be placed", ", so the first would start at once"))
 
 
 def _follow(handle: "JobHandle") -> "JobInfo":

@@ -1,0 +1,75 @@
+"""`--set`, and what `job logs --tail` and `--timestamps` need from the log of an executor."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from tiflow.cli.job_file import load
+from tiflow.errors import InvalidArgument
+from tiflow.exec import logs
+
+GROUPS = '[[group]]\nname = "a"\nargv = ["true"]\nitems = [1]\n[[group]]\nname = "b"\nargv = ["true"]\n'
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> str:
+    (tmp_path / "job.toml").write_text(GROUPS)
+    return str(tmp_path / "job.toml")
+
+
+def test_set_takes_toml_values_and_plain_strings(file: str):
+    sets = ["priority=80", 'labels."a.b"=1', "group.a.count=3", "group.b.timeout=1m", 'group.b.argv=["x", "y=z"]']
+
+    spec = load(file, "j", "red", [*sets, "group.b.env.DEBUG=true"])
+
+    a, b = spec.groups
+    assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})
+    assert (a.count, a.items, a.timeout_ms) == (3, (), 0)
+    assert (b.timeout_ms, b.work.argv, b.work.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [
+        ("priority", "must be KEY=VALUE"),
+        ("a..b=1", "must be KEY=VALUE"),
+        ("priorty=1", "did you mean priority"),
+        ("priority=high", "must be a whole number"),
+        ("group.c.count=1", "one of a, b"),
+        ("group.a.argv.x=1", "argv is not a table"),
+        ("group.a.argv=[x]", "protect its quotes"),
+    ],
+)
+def test_a_wrong_set_is_explained(file: str, setting: str, error: str):
+    with pytest.raises(InvalidArgument, match=error):
+        load(file, sets=[setting])
+
+
+@pytest.mark.parametrize("end", [b"", b"no newline"])
+@pytest.mark.parametrize("lines", [0, 1, 2, 30, 150, 999])
+def test_the_last_lines_are_found_across_blocks_and_segments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: int, end: bytes
+):
+    monkeypatch.setattr(logs, "_BLOCK_BYTES", 7)
+    text = b"".join(b"%d\n" % number for number in range(200)) + end
+    log, reader = logs.BoundedLog(f"{tmp_path}/log", 1_024), logs.LogReader(f"{tmp_path}/log")
+    log.write(text)
+    log.close()
+
+    reader.skip_to_last_lines(lines)
+
+    assert b"".join(iter(lambda: reader.read(100), b"")) == b"".join(text.splitlines(True)[::-1][:lines][::-1])
+
+
+def test_output_has_the_time_when_it_was_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    log, reader = logs.BoundedLog(f"{tmp_path}/log", 1_024), logs.LogReader(f"{tmp_path}/log")
+    for now_s, data in ((10, b"a\n"), (10.5, b"b\n"), (20, b"c\n"), (30, b"d\n")):
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "monotonic", lambda now_s=now_s: now_s)
+            patch.setattr(time, "time_ns", lambda now_s=now_s: int(now_s * 1e9))
+            log.write(data)
+    log.close()
+
+    assert reader.with_times(reader.read(5)) == [(b"a\nb\n", 4, 10_000), (b"c", 5, 20_000)]
+    assert reader.with_times(reader.read(5)) == [(b"\n", 6, 20_000), (b"d\n", 8, 30_000)]
