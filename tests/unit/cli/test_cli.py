@@ -115,7 +115,7 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
     ("args", "code", "message"),
     [
         ("frobnicate", 2, "No such command 'frobnicate'; see `tiflow --help`"),
-        ("job get", 2, "Missing argument 'ID'; see `tiflow job get --help`"),
+        ("job get", 2, "Missing argument 'ID...'; see `tiflow job get --help`"),
         ("master --adr x", 2, "No such option"),
         ("master --addr x", 2, '--addr = "x": has no port; write HOST:PORT'),
         ("master --addr 0.0.0.0:1", 2, "others cannot connect to this address; set --advertise-addr HOST:1"),
