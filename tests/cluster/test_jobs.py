@@ -118,7 +118,7 @@ def test_the_stdout_of_a_command_can_be_its_result_and_its_output_files_can_be_f
     cluster.cli("job", "files", "report", "--to", str(tmp_path / "all"), check=True)
     cluster.cli("job", "files", "report", "--task", "1", "--to", str(tmp_path / "one"), check=True)
 
-    assert re.search(r"main +0 +x\n", shown)
+    assert re.search(r"main +0 +x +x\n", shown)
     assert [result["value"] for result in results] == ["x\n", "y\n"]
     assert [(file["index"], file["name"], file["size_bytes"]) for file in listed] == [
         (0, "a/0.csv", 2),

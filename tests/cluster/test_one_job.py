@@ -82,6 +82,7 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
 def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
     reason = "needs gpu=1: 0 of 1 executors have it"
     assert reason in job("run job.toml --id gpu --set resources.gpu=1 --dry-run")[0]
+    assert job("submit job.toml --project nope --dry-run -q", 3)[0] == ""
     assert "write -o json" in job("run job.toml --id gpu --output json", 2)[1]
     assert job("run job.toml --id gpu --set resources.gpu=1 --detach") == ("gpu\n", "")
     job("submit job.toml --id gpu --dry-run", 4)

@@ -80,7 +80,7 @@ class Client:
         """Close all connections. Calls that have not returned raise OutcomeUnknown."""
     async def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
         """Submit a job from a description, for example from a job file."""
-    async def check(self, spec: JobSpec) -> JobInfo:
+    async def check(self, spec: JobSpec, *, project: str = "") -> JobInfo:
         """Check a job like `submit`, but do not submit it."""
     async def clone(self, id: str, *, new_id: str = "") -> JobHandle:
         """Submit a job again, with the same description and items."""

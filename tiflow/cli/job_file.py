@@ -17,8 +17,8 @@ set_option = click.option(
     "sets",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Override a key of FILE: attempts=5, env.MODE=fast, group.NAME.count=2. VALUE is TOML, or else a string. "
-    "May be repeated.",
+    help="Override a key of the job file: attempts=5, env.MODE=fast, group.NAME.count=2. "
+    "VALUE is TOML, or else a string. May be repeated.",
 )
 _PART = r'"[^"]+"|[^\s."=]+'
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
-from tiflow.cli.job_file import errors_name
+from tiflow.cli.job_file import errors_name, load, set_option
 from tiflow.cli.names import PROJECT, SCHEDULE
 from tiflow.cli.options import dry_run_option
 from tiflow.cli.output import echo, note, print_data
@@ -85,7 +85,8 @@ def _settings(*, is_new: bool) -> Callable[[Callable[..., Any]], Any]:
 @click.option(
     "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
 )
-def create(name: str, file: str, **settings: Any) -> None:
+@set_option
+def create(name: str, file: str, sets: tuple[str, ...], **settings: Any) -> None:
     """Create a schedule. Its runs are jobs with the id NAME-TIME (UTC).
 
     \b
@@ -93,9 +94,7 @@ def create(name: str, file: str, **settings: Any) -> None:
       tiflow schedule create nightly --cron "30 2 * * *" --timezone Europe/Berlin --file job.toml
       tiflow schedule create ping --cron "*/10 * * * * *" --file examples/command.toml --dry-run
     """
-    from tiflow.spec.job_file import load_job
-
-    spec, client = load_job(file, id=name), connect()
+    spec, client = load(file, name, sets=sets), connect()
     with errors_name(file):
         info = client.schedules.create(name, spec, **settings)
     if not print_data(info):
@@ -105,7 +104,8 @@ def create(name: str, file: str, **settings: Any) -> None:
 @schedule.command()
 @names_argument
 @_settings(is_new=False)
-def update(names: tuple[str, ...], file: str | None, dry_run: bool, **settings: Any) -> int:
+@set_option
+def update(names: tuple[str, ...], file: str | None, sets: tuple[str, ...], dry_run: bool, **settings: Any) -> int:
     """Change schedules. Options that are not given keep their values.
 
     A schedule keeps its runs, and stays paused if it is. A new job file applies from the next run on.
@@ -115,15 +115,15 @@ def update(names: tuple[str, ...], file: str | None, dry_run: bool, **settings: 
       tiflow schedule update nightly --cron "0 4 * * *" --dry-run
       tiflow schedule update nightly --file job.toml
     """
+    if sets and file is None:
+        raise click.UsageError("--set needs --file")
     if file is None and all(value is None for value in settings.values()):
         raise click.UsageError("nothing to change; give an option such as --cron or --file")
 
     def update_one(name: str) -> "ScheduleInfo":
         if file is None:
             return connect().schedules.update(name, dry_run=dry_run, **settings)
-        from tiflow.spec.job_file import load_job
-
-        spec = load_job(file, id=name)
+        spec = load(file, name, sets=sets)
         with errors_name(file):
             return connect().schedules.update(name, spec=spec, dry_run=dry_run, **settings)
 

@@ -210,7 +210,7 @@ class Client(JobMethods):
                 job = self._masters.call(api.SubmitJob(spec, token, self._clock.now_ms(), own_task()))
         return JobHandle(self, job.id, job.uid, _is_awaited=True)
 
-    def check(self, spec: JobSpec) -> JobInfo:
+    def check(self, spec: JobSpec, *, project: str = "") -> JobInfo:
         """Check a job like `submit`, but do not submit it.
 
         Returns:
@@ -220,7 +220,8 @@ class Client(JobMethods):
             InvalidArgument, AlreadyExists, ResourceExhausted: See `submit`.
         """
         check_type("spec", spec, JobSpec)
-        spec = replace(with_items(spec), id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
+        spec = with_items(in_project(spec, project, self.project))
+        spec = replace(spec, id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
         check(spec)
         return self._masters.call(api.CheckJob(spec))
 

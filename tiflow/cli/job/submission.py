@@ -12,7 +12,7 @@ from tiflow.cli.job.failures import summary
 from tiflow.cli.job.results import open_results, output_option, show_results, write_results
 from tiflow.cli.job.text import verdict
 from tiflow.cli.job_file import errors_name, load, set_option
-from tiflow.cli.names import JOB
+from tiflow.cli.names import JOB, PROJECT
 from tiflow.cli.options import dry_run_option, given
 from tiflow.cli.output import echo, note, print_data
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 SHOWN_RESULTS = 10
 project_option = click.option(
-    "--project", default="", metavar="NAME", help="Project of the job. Default: that in FILE, or that of your token."
+    "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
 )
 id_option = click.option(
     "--id", "job_id", default="", metavar="ID", help="Id of the job. Default: the id in FILE, or a new one."
@@ -59,9 +59,9 @@ def run(
     with open_results(None if dry_run else output) as results_file:
         with errors_name(file):
             if dry_run:
-                _show_check(client.check(spec))
+                _show_check(client.check(spec, project=project))
                 return 0
-            handle = client.submit(spec)
+            handle = client.submit(spec, project=project)
         if detach:
             _print_id(handle)
             return 0
@@ -119,11 +119,11 @@ def submit(
         if spec is None:
             old = client.spec(from_job or "")
             master_of(old)
-            spec = replace(old, id=job_id, project=project or old.project)
+            spec, project = replace(old, id=job_id), project or old.project
         if dry_run:
-            _show_check(client.check(spec))
+            _show_check(client.check(spec, project=project))
         else:
-            _print_id(client.submit(spec, from_job=from_job or ""))
+            _print_id(client.submit(spec, from_job=from_job or "", project=project))
 
 
 @command()
@@ -154,9 +154,12 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     \b
     Example: tiflow job update replicate replicate.toml
     """
+    from tiflow.client.options import in_project
+
     spec = _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file):
+        spec = in_project(spec, project, client.get(job_id).project)
         change = client.update(job_id, spec)
     if print_data(change):
         return
