@@ -48,7 +48,7 @@ def install() -> None:
 
 def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:
     address, file = cluster.addresses["m1"], cluster.directory / "access"
-    call = client._masters._channel(address).unary_unary(api.path(api.GetJob))
+    call = client._masters.channel(address).unary_unary(api.path(api.GetJob))
     data, metadata = api.encode(api.GetJob("job")), client._masters.metadata(address)
     for _ in range(2):  # the first file also has calls of the previous caller
         file.unlink(missing_ok=True)

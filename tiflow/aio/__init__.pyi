@@ -21,6 +21,7 @@ from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.model import JobSpec
+from tiflow.spec.overview import ClusterOverview
 from tiflow.spec.views import (
     Checkpoint,
     ClusterInfo,
@@ -216,6 +217,8 @@ class Client:
         """Place tasks on a drained executor again. Raises NotFound."""
     async def raft_status(self, *, all: bool = True) -> tuple[MasterInfo, ...]:
         """Return the state of each master, or only of the one that answers if `all` is False."""
+    async def overview(self) -> ClusterOverview:
+        """Return the masters, what needs attention, and whether work is going through."""
     async def cluster_status(self) -> ClusterInfo:
         """Return an overview of the cluster. Without a leader, it only contains the masters."""
     async def finalize_upgrade(self) -> int:

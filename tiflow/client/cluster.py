@@ -4,11 +4,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 
+from msgspec.structs import asdict
+
 from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.race import race
 from tiflow.security.principal import Principal
+from tiflow.spec.health import diagnose, leader_of
+from tiflow.spec.overview import ClusterOverview
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 from tiflow.values import split_commas
@@ -66,7 +71,25 @@ class ClusterMethods:
 
     def raft_status(self, *, all: bool = True) -> tuple[MasterInfo, ...]:
         """Return the state of each master, or only of the one that answers if `all` is False."""
-        return self._masters.call(api.RaftStatus(all=all))
+        return race(self._masters, api.RaftStatus(all=all), lambda found: not all or leader_of(found) is not None)
+
+    def overview(self) -> ClusterOverview:
+        """Return the masters, what needs attention, and whether work is going through.
+
+        Without a leader, a master answers from its own copy, and the result is `stale`. Masters that hang delay the
+        answer by about a second.
+
+        Raises:
+            Unavailable: No master answers, or there is no leader and the masters run an older release.
+        """
+        try:
+            return race(self._masters, api.GetStatus(), lambda found: not found.stale)
+        except FailedPrecondition:  # an older master
+            masters = self.raft_status()
+            if (leader := leader_of(masters)) is None:
+                raise Unavailable(diagnose(masters)) from None
+            found = asdict(self._masters.call(api.GetOverview()))
+            return ClusterOverview(**found, masters=masters, answered_by=leader.name, stale=False, age_ms=0)
 
     def cluster_status(self) -> ClusterInfo:
         """Return an overview of the cluster. Without a leader, it only contains the masters."""

@@ -39,6 +39,8 @@ from tiflow.spec.model import JobSpec as JobSpec
 from tiflow.spec.model import Limits as Limits
 from tiflow.spec.model import PlacementPolicy as PlacementPolicy
 from tiflow.spec.model import RetryPolicy as RetryPolicy
+from tiflow.spec.overview import ClusterOverview as ClusterOverview
+from tiflow.spec.overview import Problem as Problem
 from tiflow.spec.views import ClusterInfo as ClusterInfo
 from tiflow.spec.views import ExecutorInfo as ExecutorInfo
 from tiflow.spec.views import Explanation as Explanation

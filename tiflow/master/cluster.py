@@ -256,7 +256,7 @@ class ClusterService:
 
     async def ask_masters(self) -> list[MasterInfo]:
         others = [member for member in self._members if member.address != self._address]
-        masters = [self._own_status(), *await asyncio.gather(*map(self.ask_status, others))]
+        masters = [*await asyncio.gather(*map(self.ask_status, others)), self._own_status()]  # its own is the newest
         return sorted(masters, key=lambda master: master.name)
 
     def _own_status(self) -> MasterInfo:

@@ -52,6 +52,7 @@ from tiflow.master.requests import Api
 from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.service import Service
 from tiflow.master.session_input import session_handler
+from tiflow.master.status import StatusService
 from tiflow.master.storage.archive_copy import ArchiveCopy
 from tiflow.master.storage.peers import Peers
 from tiflow.master.storage.service import StorageService
@@ -359,6 +360,13 @@ class _Master:
             self.service, self.proposer, self.identity, gate.authenticator, cluster.ask_masters
         )
         tickets = TicketService(self.service, gate.authenticator)
+        overview = OverviewService(
+            self.service,
+            FailedJobs(self.machine),
+            self.monitoring.activity,
+            self.clock.own.now_ms,
+            self.storage.status,
+        )
         api = self.api = Api(
             self.config.name,
             self.service,
@@ -381,13 +389,8 @@ class _Master:
             self.read_relay,
             framework,
             AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
-            OverviewService(
-                self.service,
-                FailedJobs(self.machine),
-                self.monitoring.activity,
-                self.clock.own.now_ms,
-                self.storage.status,
-            ),
+            overview,
+            StatusService(self.config.name, self.raft, self.channels, overview, cluster.ask_masters),
             cluster,
             self.storage,
         )

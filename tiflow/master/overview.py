@@ -1,6 +1,7 @@
 """The service for the first page of the dashboard."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ from tiflow.master.service import Service
 from tiflow.master.slices import in_slices
 from tiflow.master.views import job_info, trouble_of
 from tiflow.rpc import api
+from tiflow.sched.schedules import is_blocked
 from tiflow.sched.state import State
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
@@ -20,7 +22,7 @@ from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
-STATES = ("gone", "unhealthy", "failed", "failing", "waiting")
+STATES = ("gone", "unhealthy", "blocked", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
@@ -51,6 +53,7 @@ class OverviewService:
             *failed,
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
+            *await _schedules(state, principal),
         )
         by_state = {name: [one for one in problems if one.state == name] for name in STATES}
         executors, slots = count_executors(state, sessions)
@@ -65,6 +68,11 @@ class OverviewService:
             tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
             metadata=MetadataInfo(**self._metadata()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
+            revision=state.revision,
+            changed_at_ms=state.wall_ms or None,
+            format=state.format,
+            versions=Counter(state.executors[uid].version for uid in state.names.values()),
+            hold=leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
@@ -104,6 +112,14 @@ def _end_ms(job: JobInfo) -> int:
 
 def _failures(job: JobInfo) -> str:
     return "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
+
+
+async def _schedules(state: State, principal: Principal) -> list[Problem]:
+    return [
+        Problem("schedule", one.name, "blocked", one.note, one.last_at_ms)
+        async for one in in_slices(list(state.schedules.values()))
+        if is_blocked(one) and principal.sees(one.spec.project)
+    ]
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:

@@ -22,7 +22,7 @@ from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttemp
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.decoders import decoder
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
-from tiflow.spec.overview import Overview
+from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.views import (
     Checkpoint,
@@ -529,6 +529,13 @@ class ClusterStatus(Request[ClusterInfo], frozen=True):
 
 class GetOverview(Request[Overview], frozen=True):
     reads = True
+
+
+class GetStatus(Request[ClusterOverview], frozen=True):
+    """Return the masters and the overview of the leader or, without one, that of the master that answers."""
+
+    reads = True
+    anywhere = True
 
 
 class BackupCluster(Request[bytes], frozen=True):

@@ -153,7 +153,7 @@ class MasterChannel:
             address = search.next_address()
             metadata = self.metadata(address)
             try:
-                call = self._channel(address).unary_unary(api.path(kind))
+                call = self.channel(address).unary_unary(api.path(kind))
                 reply = call(data, timeout=search.attempt_s(), metadata=metadata)
             except grpc.RpcError as error:
                 if self._has_new_token(error, address, metadata):
@@ -179,7 +179,7 @@ class MasterChannel:
             self._calls, self._searched_s = 0, time.monotonic()
             if len(self.addresses) > 1:
                 with suppress(RuntimeError, TiflowError):  # no thread can be started, or a certificate is unreadable
-                    channels = {address: self._channel(address) for address in (self.preferred, *self.addresses)}
+                    channels = {address: self.channel(address) for address in (self.preferred, *self.addresses)}
                     threading.Thread(target=self._prefer_leader, args=(channels,), daemon=True).start()
 
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
@@ -208,7 +208,7 @@ class MasterChannel:
             address = search.next_address()
             received, sent = False, request()
             kind, metadata = type(sent), self.metadata(address)
-            method = self._channel(address).unary_stream(api.path(kind))
+            method = self.channel(address).unary_stream(api.path(kind))
             call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
             try:
                 for message in call:
@@ -248,7 +248,7 @@ class MasterChannel:
     ) -> None:
         self.close()
 
-    def _channel(self, address: str) -> Any:
+    def channel(self, address: str) -> Any:
         with self._lock:
             if address not in self._channels:
                 self._channels[address] = self.open_channel(address, self.tls, OPTIONS)

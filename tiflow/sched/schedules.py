@@ -171,6 +171,12 @@ def active_runs(state: State, schedule: Schedule) -> list[Job]:
     return [run for run in runs if run is not None and not run.ended_at_ms]
 
 
+def is_blocked(schedule: Schedule) -> bool:
+    """Whether the last run was not started, for a reason that its `overlap` and `missed` do not ask for."""
+    note = schedule.note
+    return not schedule.paused and (note.startswith(("failed:", "rejected:")) or note.endswith("runs have not ended"))
+
+
 def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job | None, str]:
     live = active_runs(draft.state, schedule)
     if not command.job_id:

@@ -127,6 +127,7 @@ RIGHTS: Final = {
     "RaftStatus": _VIEW,
     "ClusterStatus": _VIEW,
     "GetOverview": _VIEW,
+    "GetStatus": _VIEW,
     "RaftTransfer": _OPERATE,
     "HoldCluster": _OPERATE,
     "RaftSnapshot": _ADMINISTER,

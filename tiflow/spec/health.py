@@ -9,6 +9,12 @@ if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
 
 
+def leader_of(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
+    """Return the leader that has answered. One of an earlier term has not noticed yet that it was replaced."""
+    newest = max(master.term for master in masters)
+    return next((master for master in masters if master.role == "leader" and master.term == newest), None)
+
+
 def diagnose(masters: Sequence["MasterInfo"]) -> str:
     """Return why the cluster cannot schedule, with the remedy; "" if it can."""
     majority = len(masters) // 2 + 1

@@ -3,17 +3,17 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.spec.views import MetadataInfo
+from tiflow.spec.views import HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
-    """A job or an executor that needs attention."""
+    """A job, an executor or a schedule that needs attention."""
 
-    kind: str  #: job or executor
-    name: str
-    state: str  #: failed, failing, waiting, unhealthy or gone
-    reason: str
-    at_ms: Millis | None = None  #: end of a failed job or gone executor; submission of another job
+    kind: str  #: job, executor or schedule
+    name: str  #: id of the job, or name of the executor or the schedule
+    state: str  #: failed, failing, waiting, unhealthy, gone, or blocked: a schedule could not start its last run
+    reason: str  #: details
+    at_ms: Millis | None = None  #: end of a failed job or gone executor; submission of another job; time of the run
 
 
 class Throughput(Struct, frozen=True):
@@ -39,3 +39,21 @@ class Overview(Struct, frozen=True):
     tasks_waiting: int
     metadata: MetadataInfo
     warning: str  #: why problems may be missing; "" if none are
+    revision: int | None = None  #: of the state; this and the next fields are empty if the leader is too old for them
+    changed_at_ms: Millis | None = None  #: time of the last change of the state
+    format: int | None = None  #: of the log
+    versions: dict[str, int] = {}  #: number of executors by release, without those that are gone
+    hold: HoldInfo | None = None  #: the current hold
+
+
+class ClusterOverview(Overview, frozen=True, kw_only=True):
+    """The masters, the numbers of jobs, executors and slots, the throughput, and the problems.
+
+    If it is `stale`, these are unknown: `metadata`, `hold`, why jobs wait, which executors are unhealthy, and which
+    slots are free; those count as unavailable.
+    """
+
+    masters: tuple[MasterInfo, ...]  #: all masters, as they are now
+    answered_by: str  #: name of the master that has answered
+    stale: bool  #: whether no leader has answered, so that all but `masters` is from the copy of `answered_by`
+    age_ms: Millis | None  #: time since that master heard from a leader; 0 if not stale; None: not since its start

@@ -19,7 +19,7 @@ JOBS_MAX, HITS_MAX = 6, 6
 _TASK = re.compile(r"([^/]+)(?:/(?:([^/]+)/)?([0-9]{1,9}))?")
 
 
-class Summary(Overview, frozen=True):
+class Summary(Overview, frozen=True, kw_only=True):
     """Whether the cluster is healthy, whether work is going through, and what needs attention."""
 
     raft: Raft

@@ -1,0 +1,59 @@
+"""Calls that any master can answer, and for which a person waits."""
+
+import time
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import Any, TypeVar
+
+import grpc
+
+from tiflow.errors import Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.status import from_rpc_error, is_ours
+
+Reply = TypeVar("Reply")
+
+HEAD_START_S = 0.15  #: time after which the other masters are asked, too
+BETTER_S = 0.3  #: how long to wait for a good reply after another one
+LAST_TRY_S = 0.1
+
+
+def race(masters: MasterChannel, request: api.Request[Reply], is_good: Callable[[Reply], bool]) -> Reply:
+    """Like `MasterChannel.call`, but a master that hangs costs almost no time. Return the first good reply, or else
+    the first one: a master that is cut off knows less than the others."""
+    kind, data = type(request), api.encode_request(request)
+    first = masters.preferred
+    waiting = list(dict.fromkeys((first, *masters.addresses)))
+    calls: dict[str, Any] = {}
+    done: SimpleQueue[str] = SimpleQueue()
+    replies: list[Reply] = []
+    limit_s = min(masters.timeout_s, masters.refused_s)
+    until_s = time.monotonic() + limit_s
+    try:
+        while waiting or calls:
+            for address in [first] if first in waiting else waiting.copy():
+                waiting.remove(address)
+                method = masters.channel(address).unary_unary(api.path(kind))
+                calls[address] = method.future(data, timeout=limit_s, metadata=masters.metadata(address))
+                calls[address].add_done_callback(lambda _, address=address: done.put(address))
+            try:
+                address = done.get(timeout=HEAD_START_S if waiting else max(0.0, until_s - time.monotonic()))
+                replies.append(reply := api.decode_reply(kind, calls.pop(address).result()))
+            except Empty:
+                if not waiting:
+                    break
+            except grpc.RpcError as failure:
+                error = from_rpc_error(failure, write=False)
+                if is_ours(failure) and not isinstance(error, Unavailable) and not replies:
+                    break
+            else:
+                if is_good(reply):
+                    masters.preferred = address
+                    return reply
+                until_s = min(until_s, time.monotonic() + BETTER_S)
+    finally:
+        for call in calls.values():
+            call.cancel()
+    # `call` waits for masters that are starting, and explains why none answers
+    return replies[0] if replies else masters.call(request, timeout_s=max(LAST_TRY_S, until_s - time.monotonic()))
