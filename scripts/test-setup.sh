@@ -34,6 +34,7 @@ command -v mariadbd >/dev/null && command -v mariadb-install-db >/dev/null ||
 command -v strace >/dev/null || missing+=(strace)
 command -v ip >/dev/null || missing+=(iproute2)
 command -v curl >/dev/null || missing+=(curl) # for the health check of the image
+command -v tmux >/dev/null || missing+=(tmux) # for `tiflow top`
 command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core) # for the dashboard
 cpython=.tools/cpython/test_concurrent_futures.py
 [ ${#missing[@]} -eq 0 ] && [ -e $cpython ] && [ -x .tools/promtool ] && exit 0
@@ -50,5 +51,6 @@ fi
 echo "Without MariaDB (mariadbd, mariadb-install-db) the tests marked mysql are skipped, or fail if CI=true." >&2
 echo "Without .tools/promtool, a part of Prometheus, the tests of alerts are skipped, or fail if CI=true." >&2
 echo "Without chromium the tests of the dashboard are skipped, or fail if CI=true." >&2
+echo "Without tmux the test of tiflow top is skipped, or fails if CI=true." >&2
 echo "Without strace the tests of failing disks are skipped." >&2
 echo "Without $cpython, which is Lib/test of CPython 3.11, its tests are skipped, or fail if CI=true." >&2

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 COMMANDS = {
     "dev": ("tiflow.cli.dev:dev", "Run a cluster on this machine."),
+    "top": ("tiflow.cli.top:top", "Show jobs and executors live, on the full screen."),
     "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
     "schedule": ("tiflow.cli.schedule:schedule", "Run jobs on a cron schedule."),
     "project": ("tiflow.cli.project:project", "Manage projects: quotas and shares of the slots."),

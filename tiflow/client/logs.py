@@ -12,6 +12,7 @@ from msgspec import Struct
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_routes import Canceled
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.views import TaskInfo
 
@@ -44,6 +45,8 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
                 return
             except NotFound:
                 continue  # the task ran elsewhere
+            except Canceled:
+                raise  # the client was closed
             except Unavailable as error:
                 if may_have_log(executor.name, task, request.attempt):
                     unanswered = error
