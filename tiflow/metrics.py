@@ -37,6 +37,13 @@ class Histogram:
         if value > 0:
             self.sum += value * count
 
+    def percentile(self, percent: int) -> float | None:
+        """Return the bound of the bucket with this percentile; None without enough values. The highest value is
+        always left out, because a single one says little."""
+        totals = list(accumulate(self.counts))
+        rank = totals[-1] * percent // 100
+        return (*self.bounds, float("inf"))[bisect_left(totals, rank)] if rank else None
+
 
 class Page:
     """The answer to a scrape. A metric with labels is a mapping whose keys are the values of the labels: a string for

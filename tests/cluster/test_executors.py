@@ -110,7 +110,7 @@ def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small
     eventually(lambda: {one.name: one.unhealthy for one in client.executors()} == {"e1": "", "e2": "disk full"})
     job = client.run_python("marks:whoami", range(200), path=WORK, outputs=[])
     assert set(results := [result.value for result in job.results()]) == {results[0]}
-    assert "unhealthy: disk full" in cluster.cli("executor", "list", check=True).stdout
+    assert "e2 is alive, unhealthy: disk full" in cluster.cli("executor", "list", check=True).stderr
 
     ballast.unlink()
     eventually(lambda: not any(one.unhealthy for one in client.executors()))
@@ -174,7 +174,7 @@ def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_c
         cluster.restart("sick")
     cluster.wait_executors(2)
     (excluded,) = [one for one in client.executors() if one.excluded_ms]
-    listed = cluster.cli("executor", "list", check=True).stdout
+    listed = cluster.cli("executor", "list", check=True).stderr
     (task,) = job.tasks()
     go.touch()
 

@@ -153,3 +153,5 @@ def manage(ask: Ask) -> None:
         ask(request)
     for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.RequireAuth):
         ask(kind())
+    for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
+        ask(request)

@@ -20,6 +20,8 @@ from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
+from tiflow.spec.attempts import JobErrors, PlacedTask, TaskAttempts
+from tiflow.spec.diagnosis import Diagnosis
 from tiflow.spec.model import JobSpec
 from tiflow.spec.overview import ClusterOverview
 from tiflow.spec.views import (
@@ -209,8 +211,18 @@ class Client:
         """Refuse all certificates of the user or the executor with this name."""
     async def require_auth(self) -> None:
         """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then."""
-    async def executors(self) -> tuple[ExecutorInfo, ...]:
+    async def executors(
+        self, *, state: str | Sequence[str] = (), labels: Mapping[str, str] | None = None
+    ) -> tuple[ExecutorInfo, ...]:
         """List the registered executors, including those that are gone."""
+    async def executor_info(self, name: str) -> ExecutorInfo:
+        """Return the executor that has this name, or had it last. Raises NotFound."""
+    async def executor_tasks(self, name: str) -> tuple[PlacedTask, ...]:
+        """List the tasks of your projects that are placed on an executor, the oldest first. Raises NotFound."""
+    async def executor_log(self, name: str) -> str:
+        """Return the last 256 KiB of an executor's own log. This needs the role admin, but no leader."""
+    async def diagnose(self, *, data_dir: str = "", bundle: str = "") -> Diagnosis:
+        """Check the masters, the executors and this client, as `tiflow doctor` does. An outage raises no error."""
     async def drain(self, name: str, *, deadline_s: float | None = None) -> ExecutorInfo:
         """Place no more tasks on an executor, also after a restart, until `undrain`."""
     async def undrain(self, name: str) -> ExecutorInfo:

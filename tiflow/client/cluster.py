@@ -1,7 +1,7 @@
 """The methods of the client that manage masters and executors."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
 from msgspec.structs import asdict
@@ -14,9 +14,16 @@ from tiflow.rpc.race import race
 from tiflow.security.principal import Principal
 from tiflow.spec.health import diagnose, leader_of
 from tiflow.spec.overview import ClusterOverview
+from tiflow.rpc.status import is_unknown_method
+from tiflow.security.principal import Principal
+from tiflow.spec.attempts import PlacedTask
+from tiflow.spec.diagnosis import OLD_RELEASE, Diagnosis, HostInfo
+from tiflow.spec.executors import STATES, by_name, find, matches
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 from tiflow.values import split_commas
+
+TASKS_PER_PAGE = 1_000
 
 
 class ClusterMethods:
@@ -44,9 +51,74 @@ class ClusterMethods:
         """
         self._masters.call(api.RequireAuth())
 
-    def executors(self) -> tuple[ExecutorInfo, ...]:
-        """List the registered executors, including those that are gone."""
-        return self._masters.call(api.ListExecutors())
+    def executors(
+        self, *, state: str | Sequence[str] = (), labels: Mapping[str, str] | None = None
+    ) -> tuple[ExecutorInfo, ...]:
+        """List the registered executors, including those that are gone.
+
+        Args:
+            state: Only executors in one of these states: alive, draining, drained or gone.
+            labels: Only executors with all of these labels.
+        """
+        check_type("state", state, str | Sequence[str])
+        check_type("labels", labels, Mapping[str, str] | None)
+        states = split_commas(state)
+        for wrong in set(states) - set(STATES):
+            raise InvalidArgument(f"state = {wrong}: must be one of {', '.join(STATES)}")
+        return tuple(one for one in self._masters.call(api.ListExecutors()) if matches(one, states, labels or {}))
+
+    def executor_info(self, name: str) -> ExecutorInfo:
+        """Return the executor that has this name, or had it last. Raises NotFound."""
+        return find(by_name(self.executors()), name)
+
+    def executor_tasks(self, name: str) -> tuple[PlacedTask, ...]:
+        """List the tasks of your projects that are placed on an executor, the oldest first. Raises NotFound."""
+        tasks = page = self._masters.call(api.ListExecutorTasks(name, limit=TASKS_PER_PAGE))
+        while len(page) == TASKS_PER_PAGE:
+            start = page[-1].placement, page[-1].index + 1
+            tasks += (page := self._masters.call(api.ListExecutorTasks(name, start, TASKS_PER_PAGE)))
+        return tasks
+
+    def executor_log(self, name: str) -> str:
+        """Return the last 256 KiB of an executor's own log. This needs the role admin, but no leader.
+
+        Raises:
+            NotFound: The executor does not exist.
+            FailedPrecondition: The executor is gone, or does not answer.
+        """
+        try:
+            host = self._masters.call(api.ReportExecutor(name))
+        except FailedPrecondition as error:
+            if not is_unknown_method(error):
+                raise
+            host = HostInfo(error=OLD_RELEASE)
+        if host.error == OLD_RELEASE:
+            from tiflow.rpc.tiflow_pb2 import Chunk
+
+            request = api.ReadExecutor(self.executor_info(name).uid, "OwnLog")
+            parts = self._masters.stream(lambda: request)
+            return b"".join(Chunk.FromString(part).data for part in parts).decode(errors="replace")
+        if host.error:
+            raise FailedPrecondition(
+                f"the log of executor {name} cannot be read: {host.error}; read it on its machine, {host.address}"
+            )
+        return host.log or ""
+
+    def diagnose(self, *, data_dir: str = "", bundle: str = "") -> Diagnosis:
+        """Check the masters, the executors and this client, as `tiflow doctor` does. An outage raises no error.
+
+        Args:
+            data_dir: Also check this machine, and the disk of this directory.
+            bundle: Also write a .tar.gz archive for a bug report to this file, without secrets.
+
+        Raises:
+            FailedPrecondition: The bundle cannot be written.
+        """
+        from tiflow.client.doctor import diagnose
+
+        check_type("data_dir", data_dir, str)
+        check_type("bundle", bundle, str)
+        return diagnose(self._masters, data_dir, bundle)
 
     def drain(self, name: str, *, deadline_s: float | None = None) -> ExecutorInfo:
         """Place no more tasks on an executor, also after a restart, until `undrain`.

@@ -32,8 +32,11 @@ from tiflow.security.tokens import TokenInfo as TokenInfo
 from tiflow.spec.attempts import Attempt as Attempt
 from tiflow.spec.attempts import ErrorGroup as ErrorGroup
 from tiflow.spec.attempts import JobErrors as JobErrors
+from tiflow.spec.attempts import PlacedTask as PlacedTask
 from tiflow.spec.attempts import TaskAttempts as TaskAttempts
 from tiflow.spec.attempts import Timeline as Timeline
+from tiflow.spec.diagnosis import Diagnosis as Diagnosis
+from tiflow.spec.diagnosis import Finding as Finding
 from tiflow.spec.job_file import load_job as load_job
 from tiflow.spec.model import JobSpec as JobSpec
 from tiflow.spec.model import Limits as Limits

@@ -34,6 +34,7 @@ from tiflow.exec.location import location
 from tiflow.exec.trees import remove_tree
 from tiflow.ids import new_uid
 from tiflow.security.principal import EXECUTOR
+from tiflow.spec.diagnosis import NO_MEMORY_CONTROLLER
 from tiflow.spec.model import BLOCKED_MAX
 from tiflow.values import parse_address
 
@@ -82,16 +83,15 @@ def _run(config: ExecutorConfig) -> int:
             remove_tree(f"{data_dir}/work")
         kind = sandbox.NONE if config.sandbox.level == "off" else sandbox.best()
         # with the location: a copy of the data directory must not clear the cgroup of the original
-        guardian = GuardianClient.start(
-            lock_fd, _cgroups(config, f"{uid}-{location(data_dir)}"), kind, config.sandbox.user
-        )
+        groups, cgroup_mode = _cgroups(config, f"{uid}-{location(data_dir)}")
+        guardian = GuardianClient.start(lock_fd, groups, kind, config.sandbox.user)
         try:
             settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
             tls, enrollment = _tls(config, data_dir)
             config = replace(config, name=_name(config, tls))
-            eventloop.run(_serve(config, settings, uid, guardian, restart, kind, tls, enrollment))
+            eventloop.run(_serve(config, settings, uid, guardian, restart, kind, cgroup_mode, tls, enrollment))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
         finally:
             guardian.close()
@@ -163,21 +163,22 @@ def identity(data_dir: str) -> str:
     return uid
 
 
-def _cgroups(config: ExecutorConfig, uid: str) -> cgroups.Cgroups | None:
-    """Set up the cgroups of attempts, if possible. Raises FailedPrecondition if the configured one is unusable."""
+def _cgroups(config: ExecutorConfig, uid: str) -> tuple[cgroups.Cgroups | None, str]:
+    """Set up the cgroups of attempts, if possible. Return them, and `HostInfo.cgroups`. Raises FailedPrecondition if
+    the configured one is unusable."""
     where = config.limits.cgroup
     if where == "off":
-        return None
+        return None, "off"
     try:
         found = cgroups.set_up(where, uid, threads_max=threads_max(config.limits))
     except cgroups.Unusable as error:
         if where != "auto":
             raise FailedPrecondition(f'limits.cgroup = {where}: {error}; or set it to "auto" or "off"') from None
         log.info("cgroups_not_used", reason=str(error), instead="limits per process, and process groups")
-        return None
-    reason = {} if found.memory else {"memory": "limited per process: the memory controller is missing"}
+        return None, str(error)
+    reason = {} if found.memory else {"memory": f"limited per process: {NO_MEMORY_CONTROLLER}"}
     log.info("cgroups_used", path=found.path, **reason)
-    return found
+    return found, "on" if found.memory else NO_MEMORY_CONTROLLER
 
 
 async def _serve(
@@ -187,6 +188,7 @@ async def _serve(
     guardian: GuardianClient,
     restart: procs.Restart,
     sandbox_kind: str,
+    cgroup_mode: str,
     tls: "Tls | None",
     enrollment: "Enrollment | None",
 ) -> None:
@@ -231,7 +233,7 @@ async def _serve(
     loop.set_default_executor(ThreadPoolExecutor(slots + BLOCKED_MAX + OTHER_THREADS))
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
-    async with _served(config, uid, data_dir, runner, tls, gate), contextlib.AsyncExitStack() as stack:
+    async with _served(config, uid, data_dir, runner, tls, gate, cgroup_mode), contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
             name=config.name,
@@ -379,7 +381,13 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
 
 @contextlib.asynccontextmanager
 async def _served(
-    config: ExecutorConfig, uid: str, data_dir: str, runner: "Runner", tls: "Tls | None", gate: "Gate"
+    config: ExecutorConfig,
+    uid: str,
+    data_dir: str,
+    runner: "Runner",
+    tls: "Tls | None",
+    gate: "Gate",
+    cgroup_mode: str,
 ) -> AsyncIterator[None]:
     """Serve results and logs at `config.addr`."""
     import grpc.aio
@@ -387,6 +395,7 @@ async def _served(
     from tiflow.exec.server import Server
     from tiflow.rpc.callers import GuardedServer
     from tiflow.rpc.channel import SERVER_OPTIONS
+    from tiflow.rpc.host import host_info
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
     from tiflow.rpc.tls import add_port
 
@@ -400,6 +409,9 @@ async def _served(
         runner.recent_output,
         runner.ended_attempts,
         runner.read_items,
+        partial(
+            host_info, tls, data_dir, disk_reserve_bytes=config.retention.disk_reserve_bytes, cgroups=cgroup_mode
+        ),
     )
     add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
     server.add_generic_rpc_handlers((gate.floods,))

@@ -9,6 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any, TypeAlias
 
+from msgspec import msgpack
+from msgspec.structs import replace
+
 from tiflow import shared_store
 from tiflow.config.executor import ExecutorConfig
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
@@ -20,6 +23,8 @@ from tiflow.log import recent_lines
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
+from tiflow.security.redaction import redact_value
+from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.items import items_encode
 from tiflow.spec.rules import check_id
 
@@ -46,7 +51,9 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         recent: RecentOutput,
         attempts: AttemptStore,
         read_items: Callable[[str, str], Awaitable[list[str]]],
+        inspect: Callable[[], HostInfo],
     ) -> None:
+        self._inspect = inspect
         self._uid = uid
         self._config = config
         self._data_dir = data_dir
@@ -124,6 +131,12 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def OwnLog(self, request: pb.OwnLogRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
         yield pb.Chunk(data=recent_lines())
+
+    async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
+        host = self._inspect()
+        if request.in_full:
+            host = replace(host, settings=redact_value(self._config), log=recent_lines().decode(errors="replace"))
+        return pb.Chunk(data=msgpack.encode(host))
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
         found = outputs.kept(self._data_dir, request.job_uid)

@@ -41,6 +41,7 @@ from tiflow.master.comparison import Comparison
 from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.feed import Feed, Status
 from tiflow.master.framework import FrameworkService
+from tiflow.master.hosts import HostService
 from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.monitoring.service import Monitoring
@@ -392,6 +393,7 @@ class _Master:
             overview,
             StatusService(self.config.name, self.raft, self.channels, overview, cluster.ask_masters),
             cluster,
+            HostService(self.config, self.raft, self.machine, self.channels, self.credentials),
             self.storage,
         )
         api.subscribe = self.feed.subscribe

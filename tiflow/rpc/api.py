@@ -21,6 +21,7 @@ from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.decoders import decoder
+from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
@@ -48,6 +49,7 @@ from tiflow.spec.views import (
 SERVICE = "tiflow.v1.Tiflow"  #: name of the gRPC service
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
+HOSTS_PER_PAGE = 100
 TTL_MS_MAX = 3_650 * 86_400_000
 
 Reply = TypeVar("Reply")
@@ -551,6 +553,39 @@ class MoveMetadata(Request[MoveInfo], frozen=True):
     """Begin to move archived jobs and checkpoints, or return the progress of that. Repeat it until it is done."""
 
     to: Text  #: "masters", or the URL of a database
+
+
+# ---- machines. A process that does not answer has an `error`
+
+
+class InspectMaster(Request[HostInfo], frozen=True):
+    reads = True
+    anywhere = True
+    address: Text = ""  #: "": the master that answers
+
+
+class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
+    """Ask the next HOSTS_PER_PAGE executors that are alive in the state of the master that answers."""
+
+    reads = True
+    anywhere = True
+    after: Text = ""  #: the last name of the previous page
+
+
+class ReportMaster(Request[HostInfo], frozen=True):
+    """Like InspectMaster, with its settings and its log."""
+
+    reads = True
+    anywhere = True
+    address: Text = ""
+
+
+class ReportExecutor(Request[HostInfo], frozen=True):
+    """Ask one executor, also for its settings and its log."""
+
+    reads = True
+    anywhere = True
+    name: Text
 
 
 # ---- access

@@ -1,9 +1,6 @@
 """Warns before the certificate of a process, or its CA, expires."""
 
 import asyncio
-import os
-import time
-from contextlib import suppress
 from datetime import UTC, datetime
 
 import structlog
@@ -11,22 +8,13 @@ import structlog
 from tiflow.metrics import Page
 from tiflow.rpc.tls import Tls
 
-SOON_S = 14 * 86_400
 CHECK_S = 600.0
 
 log = structlog.get_logger()
 
 
-def expires_soon(tls: Tls) -> bool:
-    """Whether a renewal is overdue. A short-lived certificate may use three quarters of its life."""
-    until_s, soon_s = tls.valid_until_s(), float(SOON_S)
-    with suppress(OSError):
-        soon_s = min(soon_s, (until_s - os.stat(tls.cert_path).st_mtime) / 4)
-    return until_s - time.time() < max(soon_s, 0)
-
-
 def write_metrics(page: Page, tls: Tls | None) -> None:
-    until_s, is_soon = (tls.valid_until_s(), expires_soon(tls)) if tls else (0, False)
+    until_s, is_soon = (tls.valid_until_s(), tls.expires_soon()) if tls else (0, False)
     page.gauge("tiflow_certificate_expiry_timestamp_seconds", "End of the certificate or its CA; 0: no TLS", until_s)
     page.gauge("tiflow_certificate_expires_soon", "1 if its renewal is overdue", is_soon)
 
@@ -34,7 +22,7 @@ def write_metrics(page: Page, tls: Tls | None) -> None:
 async def warn(tls: Tls | None) -> None:
     """Log warnings until canceled."""
     while True:
-        if tls and expires_soon(tls):
+        if tls and tls.expires_soon():
             at = f"{datetime.fromtimestamp(tls.valid_until_s(), UTC):%Y-%m-%d %H:%M} UTC"
             log.warning("certificate_expires_soon", at=at, cert_path=tls.cert_path, ca_path=tls.ca_path)
         await asyncio.sleep(CHECK_S)

@@ -71,6 +71,11 @@ def is_ours(error: grpc.RpcError) -> bool:
     return ERROR_KEY in dict(error.trailing_metadata() or ())
 
 
+def is_unknown_method(error: TiflowError) -> bool:
+    """Whether a master has refused a request because its release does not have it."""
+    return isinstance(error, FailedPrecondition) and "this master runs release" in str(error)
+
+
 OTHER_HOST = (
     "the server's certificate is not valid for the host in its address; use a host that the certificate contains, or "
     "create one for this host (`tiflow cert issue --host`)"
@@ -83,6 +88,8 @@ def reason(details: str) -> str:
     for words in ("Connection refused", "Deadline Exceeded", "Connection reset", "Socket closed"):
         if words.lower() in details.lower():
             return {"Deadline Exceeded": "no answer in time"}.get(words, words.lower())
+    if "connection attempt timed out" in details:
+        return "no answer in time"
     if "http1.x server" in details or "Failed parsing HTTP/2" in details:
         return "the server does not support gRPC (is this the HTTP port of a master, 10250 by default?)"
     if "hostname verification" in details.lower():  # the status is UNAVAILABLE or UNAUTHENTICATED

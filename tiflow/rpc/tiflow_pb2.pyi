@@ -546,6 +546,12 @@ class OwnLogRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class InspectRequest(_message.Message):
+    __slots__ = ("in_full",)
+    IN_FULL_FIELD_NUMBER: _ClassVar[int]
+    in_full: bool
+    def __init__(self, in_full: bool = ...) -> None: ...
+
 class ListFilesRequest(_message.Message):
     __slots__ = ("job_uid",)
     JOB_UID_FIELD_NUMBER: _ClassVar[int]

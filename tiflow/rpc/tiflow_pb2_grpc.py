@@ -105,6 +105,11 @@ class ExecutorStub(object):
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
                 response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
                 )
+        self.Inspect = channel.unary_unary(
+                '/tiflow.v1.Executor/Inspect',
+                request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.InspectRequest.SerializeToString,
+                response_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+                )
         self.ListFiles = channel.unary_stream(
                 '/tiflow.v1.Executor/ListFiles',
                 request_serializer=tiflow_dot_rpc_dot_tiflow__pb2.ListFilesRequest.SerializeToString,
@@ -168,6 +173,13 @@ class ExecutorServicer(object):
 
     def OwnLog(self, request, context):
         """The newest lines that the executor itself has logged.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Inspect(self, request, context):
+        """What the executor knows about its machine: spec.diagnosis.HostInfo as msgpack.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -242,6 +254,11 @@ def add_ExecutorServicer_to_server(servicer, server):
             'OwnLog': grpc.unary_stream_rpc_method_handler(
                     servicer.OwnLog,
                     request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.FromString,
+                    response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
+            ),
+            'Inspect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Inspect,
+                    request_deserializer=tiflow_dot_rpc_dot_tiflow__pb2.InspectRequest.FromString,
                     response_serializer=tiflow_dot_rpc_dot_tiflow__pb2.Chunk.SerializeToString,
             ),
             'ListFiles': grpc.unary_stream_rpc_method_handler(
@@ -354,6 +371,23 @@ class Executor(object):
             metadata=None):
         return grpc.experimental.unary_stream(request, target, '/tiflow.v1.Executor/OwnLog',
             tiflow_dot_rpc_dot_tiflow__pb2.OwnLogRequest.SerializeToString,
+            tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Inspect(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/tiflow.v1.Executor/Inspect',
+            tiflow_dot_rpc_dot_tiflow__pb2.InspectRequest.SerializeToString,
             tiflow_dot_rpc_dot_tiflow__pb2.Chunk.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -12,6 +12,7 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
@@ -34,6 +35,7 @@ if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients 
 MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
 FILE_BYTES_MAX = 1 << 20
 FETCH_S_MAX = 3.0
+SOON_S = 14 * 86_400
 RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
 CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
 _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
@@ -85,6 +87,13 @@ class Tls(Struct, tag=True, dict=True):
         authorities = (one.not_valid_after_utc for one in _certificates("ca-path", self.ca_path, files.ca))
         chain = (one.not_valid_after_utc for one in _certificates("cert-path", self.cert_path, files.chain))
         return min(max(authorities), *chain).timestamp()
+
+    def expires_soon(self) -> bool:
+        """Whether a renewal is overdue. A short-lived certificate may use three quarters of its life."""
+        until_s, soon_s = self.valid_until_s(), float(SOON_S)
+        with suppress(OSError):
+            soon_s = min(soon_s, (until_s - os.stat(self.cert_path).st_mtime) / 4)
+        return until_s - time.time() < max(soon_s, 0)
 
     def check_process(self, kind: str, host: str) -> Principal:
         """Return the principal of a master or an executor. Raises InvalidArgument for a wrong certificate."""

@@ -123,6 +123,7 @@ RIGHTS: Final = {
     "Executor/AskMember": _CALL_MEMBER,
     "Executor/ReadItems": _MASTERS,
     "Executor/Attempts": _MASTERS,
+    "Executor/Inspect": _MASTERS,
     # ---- the cluster
     "RaftStatus": _VIEW,
     "ClusterStatus": _VIEW,
@@ -134,6 +135,10 @@ RIGHTS: Final = {
     "FinalizeUpgrade": _ADMINISTER,
     "MoveMetadata": _ADMINISTER,
     "BackupCluster": Right(ADMIN, is_audited=True),
+    "InspectMaster": _VIEW,
+    "InspectExecutors": _VIEW,
+    "ReportMaster": Right(ADMIN, is_audited=True),
+    "ReportExecutor": Right(ADMIN, is_audited=True),
     # ---- access
     "GetCaller": _ANY_CALLER,
     "CreateToken": _ADMINISTER,

@@ -64,10 +64,10 @@ class JobErrors(Struct, frozen=True):
 class PlacedTask(Struct, frozen=True):
     """A task that is placed on an executor or runs there."""
 
-    job_id: str
-    group: str
-    index: int
-    attempt: int
-    state: str
-    placed_at_ms: Millis
-    placement: int
+    job_id: str  #: id of the job
+    group: str  #: name of the group
+    index: int  #: index of the task in its group
+    attempt: int  #: number of the attempt
+    state: str  #: placed or running
+    placed_at_ms: Millis  #: time of the placement
+    placement: int  #: number of the placement, which the tasks of a batch share

@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 from tiflow.errors import NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.security.principal import ADMIN
+from tiflow.spec.executors import by_name, find, matches
 from tiflow.spec.health import diagnose
 from tiflow.spec.parse import parse_labels
 from tiflow.spec.views import ProjectInfo
@@ -71,11 +72,11 @@ async def get_raft(call: Call) -> Raft:
 
 async def list_executors(call: Call) -> Executors:
     query, after = call.query, call.position(tuple[str, str], ("", ""))
-    labels = parse_labels(query.label, "label").items()
+    labels = parse_labels(query.label, "label")
     found = {
         (one.name, one.uid): one
         for one in await call.ask(api.ListExecutors())
-        if (not query.state or one.state in query.state) and labels <= one.labels.items() and query.q in one.name
+        if matches(one, query.state, labels) and query.q in one.name
     }
     keys = sorted(key for key in found if key > after)
     token = call.page_token(keys[query.size - 1]) if len(keys) > query.size else ""
@@ -85,10 +86,8 @@ async def list_executors(call: Call) -> Executors:
 
 
 async def get_executor(call: Call) -> Executor:
-    found = [one for one in await call.ask(api.ListExecutors()) if one.name == call.path["name"]]
-    if not found:
-        raise NotFound(f"executor {call.path['name'][:128]} not found; GET /api/v1/executors lists the executors")
-    return executor_view(max(found, key=lambda one: one.incarnation), call.without_leader)
+    executors = await call.ask(api.ListExecutors())
+    return executor_view(find(by_name(executors), call.path["name"], "GET /api/v1/executors"), call.without_leader)
 
 
 async def register_executor(_: Call) -> None:

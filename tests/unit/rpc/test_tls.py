@@ -16,7 +16,7 @@ from tests.principals import named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.master.access.identity import DAYS
-from tiflow.rpc import certificates, expiry, guest
+from tiflow.rpc import certificates, guest
 from tiflow.rpc.channel import TIMEOUT_S
 from tiflow.rpc.tls import Tls, covers, open_channel
 from tiflow.security.principal import from_uri
@@ -197,7 +197,7 @@ def test_an_overdue_renewal_is_noticed(tmp_path: Path, ca_days: int, days: int, 
     tls = Tls(*certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days))
     os.utime(tls.cert_path, (0, time.time() - age_days * 86_400))
 
-    assert expiry.expires_soon(tls) == is_soon
+    assert tls.expires_soon() == is_soon
 
 
 def test_an_empty_key_never_reaches_grpc(tls: Tls):

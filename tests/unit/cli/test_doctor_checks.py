@@ -1,0 +1,104 @@
+"""The checks of `tiflow doctor`, on facts that are hard to produce with real machines."""
+
+import pytest
+from msgspec.structs import replace
+
+from tiflow import __version__
+from tiflow.cli.doctor import _show
+from tiflow.client.doctor.checks import judge
+from tiflow.client.doctor.facts import Contact, Facts
+from tiflow.metrics import Histogram
+from tiflow.security.redaction import redact, redact_value
+from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
+
+NOW_MS, GIB = 1_800_000_000_000, 1 << 30
+M1 = MasterInfo("m1", "a:1", role="leader", version=__version__, disk_free_bytes=9 * GIB, clock_at_ms=NOW_MS)
+M1, M2 = replace(M1, master_clocks_ms={"b:1": 0}), replace(M1, name="m2", address="b:1", role="follower")
+E1 = ExecutorInfo("u", "e1", "c:1", "alive", version=__version__)
+HOST = HostInfo("e1", "c:1", files_open=50, files_max=1_000, disk_free_bytes=9 * GIB, cgroups="on")
+HEALTHY = Facts(
+    NOW_MS,
+    contacts=(Contact("a:1", M1, (M1, M2), 0), Contact("b:1", M2, (M1, M2), 0)),
+    masters=(M1, M2),
+    cluster=ClusterInfo(metadata=MetadataInfo("available")),
+    executors=(E1,),
+    master_hosts=(HostInfo("m1", fsync_ms=5),),
+    executor_hosts=(HOST,),
+)
+DOWN = replace(M2, role="unreachable")
+
+
+def host(**fields: object) -> dict[str, object]:
+    return {"executor_hosts": (replace(HOST, **fields),)}
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, ""),
+        (host(disk_free_bytes=GIB // 2), "warn disk e1"),
+        (host(disk_free_bytes=0, disk_reserve_bytes=1), "fail disk e1"),
+        (host(files_open=900), "warn open-files e1"),
+        (host(cgroups="it belongs to systemd; delegate it"), "warn cgroups e1"),
+        (host(certificate_end_ms=NOW_MS + 9, certificate_is_due=True), "warn certificate e1"),
+        (host(certificate_end_ms=NOW_MS - 9), "fail certificate e1"),
+        ({"executor_hosts": (HostInfo("e1", error="connection refused"),)}, "fail ports e1"),
+        ({"master_hosts": (HostInfo("m1", fsync_ms=250),)}, "warn fsync m1"),
+        ({"master_hosts": (HostInfo("m1", error=OLD_RELEASE),)}, "unknown machines m1"),
+        ({"masters": (replace(M1, master_clocks_ms={"b:1": -900}), M2)}, "warn clock m2"),
+        ({"masters": (replace(M1, peers=(PeerInfo("b:1", 0, 0, False, None),)), M2)}, "fail peers m2"),
+        ({"masters": (M1, replace(M2, auth="insecure"))}, "warn security m2"),
+        ({"contacts": (Contact("a:1", M1, (M1, DOWN)), Contact("b:1", M2, (M1, M2)))}, "fail peers m2"),
+        ({"contacts": (Contact("a:1", M1, (M1, M2)), Contact("b:1", error="refused"))}, "warn connection m2"),
+        ({"contacts": (Contact("a:1", M1, (M1, M2), 90_000),)}, "fail clock client"),
+        ({"executors": (replace(E1, clock_offset_ms=700),)}, "warn clock e1"),
+        ({"executors": (replace(E1, version="0.0.1"),)}, "warn versions e1"),
+        ({"executors": (replace(E1, state="gone"),)}, "warn executors cluster"),
+        ({"cluster": ClusterInfo(metadata=MetadataInfo("unavailable", "mysql://db"))}, "fail metadata cluster"),
+    ],
+)
+def test_each_problem_is_one_finding_with_a_remedy(changes: dict[str, object], expected: str):
+    trouble = [one for one in judge(replace(HEALTHY, **changes)) if one.status != "ok"]
+
+    assert ", ".join(f"{one.status} {one.check} {' '.join(one.names) or one.kind}" for one in trouble) == expected
+    assert all(one.remedy for one in trouble)
+
+
+def test_a_thousand_executors_fit_on_a_screen(capsys):
+    hosts = tuple(replace(HOST, name=f"e{n}", disk_free_bytes=(1_000 - n) << 22) for n in range(1_000))
+
+    _show(judge(replace(HEALTHY, executor_hosts=hosts)))
+
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[1].split()[:7] == ["WARN", "disk", "255", "executors", "4", "MiB", "free;"]
+    assert "on: e999, e998" in "".join(lines[2:4])
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 100
+
+
+def test_one_slow_sync_is_no_slow_disk():
+    times = Histogram()
+    times.observe(3.0)
+    assert times.percentile(99) is None
+    times.observe(0.002, 20)
+    assert times.percentile(99) == 0.0025
+    times.observe(9.0, 2)
+    assert times.percentile(99) == float("inf")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "url=mysql+pymysql://root:planted@/:planted@db/tiflow",
+        "https://host/path?a=1&sig=planted",
+        f"token tf_0123456789ab_planted{'0' * 40}",
+        "-----BEGIN EC PRIVATE KEY-----\nplanted\n-----END EC PRIVATE KEY-----",
+        'DB_PASSWORD="is planted"',
+        "Authorization: Bearer planted0123456789",
+    ],
+)
+def test_secrets_are_redacted(text: str):
+    assert "planted" not in redact(f"before {text} after")
+    assert redact(f"before {text} after").split()[-1] == "after"
+    assert "planted" not in str(redact_value({"a": [{"b": text}], "url": "mysql://u:is planted@db"}))

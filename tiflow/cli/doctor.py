@@ -1,0 +1,101 @@
+"""`tiflow doctor`: checks the cluster, its machines and this client."""
+
+import textwrap
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import click
+
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.options import given
+from tiflow.cli.output import echo, is_wide, note, print_data
+from tiflow.errors import TiflowError
+
+if TYPE_CHECKING:
+    from tiflow.spec.diagnosis import Finding
+
+WIDTH = 100
+WHERE_CHARS_MAX = 16
+NAMES_MAX, MISSING_MAX = 8, 5
+
+
+@command(reads=True)
+@click.option("--bundle", type=click.Path(dir_okay=False), help="Also write a .tar.gz archive for a bug report.")
+@click.option("--data-dir", metavar="DIR", help="Also check this machine, and the disk of this directory.")
+def doctor(bundle: str | None, data_dir: str | None) -> int:
+    """Check the masters, the executors and this client, and say what to do. The exit code is 1 if a check fails.
+
+    The checks cover quorum, peers, ports, clocks, disks, fsync times, certificates, versions, the metadata database,
+    cgroups and open files. They need no leader. If no master answers, this machine is checked instead.
+
+    A bundle has the findings, the state of the cluster, recent jobs, and with the role admin settings and logs.
+    Tokens, keys, passwords in URLs, and the specs and errors of jobs are left out. Names and addresses are not.
+
+    \b
+    Examples:
+      tiflow doctor
+      tiflow doctor --bundle report.tar.gz
+      tiflow doctor --data-dir /var/lib/tiflow
+    """
+    try:
+        client = connect()
+    except TiflowError as error:
+        from tiflow.client.doctor import diagnose
+
+        found = diagnose(str(error), data_dir or "", bundle or "")
+    else:
+        found = client.diagnose(data_dir=data_dir or "", bundle=bundle or "")
+    if not print_data(found, dict.fromkeys(one.check for one in found.findings if one.status in ("fail", "warn"))):
+        _show(found.findings)
+    if bundle:
+        note(f"wrote {bundle}; read it before you share it")
+        for line in found.missing[:MISSING_MAX]:
+            note(f"it lacks {line}")
+        if len(found.missing) > MISSING_MAX:
+            note("its file missing.txt lists what else it lacks")
+    return 0 if found.healthy else 1
+
+
+def _show(findings: "tuple[Finding, ...]") -> None:
+    places = [_where(one) for one in findings]
+    where_chars = max(map(len, places))
+
+    def line(status: str, check: str, where: str, texts: list[str], *, bold: bool) -> None:
+        start = f"{status:<7}  {check:<11}  {where:<{where_chars}}  "
+        width = 10_000 if is_wide() else WIDTH - len(start)
+        for text in texts:
+            for part in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False):
+                echo(start + part, bold=bold)
+                start = " " * len(start)
+            bold = False
+
+    if not given().no_headers:
+        line("STATUS", "CHECK", "WHERE", ["FINDING"], bold=True)
+    for one, where in zip(findings, places, strict=True):
+        is_trouble = one.status in ("fail", "warn")
+        texts = [one.message]
+        if one.names and where != _names(one) and (one.status != "ok" or is_wide()):
+            shown = one.names if is_wide() else one.names[:NAMES_MAX]
+            more = len(one.names) - len(shown)
+            texts.append(f"on: {', '.join(shown)}" + f" and {more} more (-o wide)" * bool(more))
+        texts += [f"fix: {one.remedy}"] * bool(one.remedy)
+        line(one.status.upper() if is_trouble else one.status, one.check, where, texts, bold=is_trouble)
+    counts = Counter(one.status for one in findings)
+    unknown = f"{counts['unknown']} unknown, " * bool(counts["unknown"])
+    warnings = f"{counts['warn']} warning{'s' * (counts['warn'] != 1)}"
+    echo()
+    echo(f"{counts['fail']} failed, {warnings}, {unknown}{counts['ok']} ok", bold=True)
+
+
+def _names(finding: "Finding") -> str:
+    return ", ".join(finding.names)
+
+
+def _where(finding: "Finding") -> str:
+    kind, count = finding.kind, len(finding.names)
+    if not count:
+        return {"cluster": "cluster", "client": "this client", "machine": "this machine"}.get(kind, f"{kind}s")
+    if len(_names(finding)) <= WHERE_CHARS_MAX and (finding.status != "ok" or count == 1):
+        return _names(finding)
+    return f"{count} {kind}{'s' * (count > 1)}"

@@ -1,0 +1,23 @@
+"""Diagnoses a cluster: `facts` asks, `checks` judges, and `bundle` packs a bug report."""
+
+from collections.abc import Iterable
+
+from tiflow.client.doctor.checks import judge
+from tiflow.client.doctor.facts import Facts, gather
+from tiflow.client.doctor.machine import inspect_machine
+from tiflow.rpc.channel import MasterChannel
+from tiflow.spec.diagnosis import FAIL, Diagnosis
+
+
+def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:
+    """See `Client.diagnose`. `masters` may be the reason why there is no client."""
+    facts = Facts(client_error=masters) if isinstance(masters, str) else gather(masters)
+    if data_dir or not any(contact.has_answered for contact in facts.contacts):
+        facts.machine = inspect_machine(data_dir)
+    findings = judge(facts)
+    missing: Iterable[str] = ()
+    if bundle:
+        from tiflow.client.doctor.bundle import write_bundle
+
+        missing = write_bundle(bundle, None if isinstance(masters, str) else masters, facts, findings)
+    return Diagnosis(all(one.status != FAIL for one in findings), findings, tuple(missing))

@@ -1,0 +1,195 @@
+"""The checks of the cluster as a whole, and of this client: pure functions of `Facts`."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tiflow.client.doctor import host_checks
+from tiflow.client.doctor.facts import Facts
+from tiflow.client.doctor.host_checks import time_left
+from tiflow.client.doctor.results import CLIENT, EXECUTOR, MASTER, Result, group
+from tiflow.spec.diagnosis import FAIL, OK, UNKNOWN, WARN, Finding
+from tiflow.spec.executors import by_name
+from tiflow.spec.health import diagnose
+from tiflow.spec.upgrade import obstacles
+
+BEHIND_MAX = 10_000  #: entries or revisions, as in the alerts
+TOKEN_WARN_MS = 86_400_000
+GONE_WARN_MS = 3_600_000
+
+
+def judge(facts: Facts) -> tuple[Finding, ...]:
+    return group(result for check in (*CHECKS, *host_checks.CHECKS) for result in check(facts))
+
+
+def _split(text: str) -> tuple[str, str]:
+    """Split an error of tiflow into the problem and the remedy."""
+    text = text.rpartition("; last error: ")[2]  # of gRPC, whose first part says nothing
+    problem, _, remedy = text.partition("; ")
+    return problem, remedy
+
+
+def connection(facts: Facts) -> Iterator[Result]:
+    if facts.client_error:
+        yield Result("connection", FAIL, *_split(facts.client_error), CLIENT)
+    reached = [one for one in facts.contacts if one.has_answered]
+    known = {master.address: master for master in facts.masters}
+    for one in facts.contacts:
+        master, (problem, remedy) = known.get(one.address), _split(one.error)
+        if one.has_answered:
+            name = one.own.name if one.own else one.address
+            yield Result("connection", OK, "reachable from this client", "", MASTER, name)
+        elif not reached:
+            remedy = remedy or "start the masters, or name the right ones with --master-addrs or --context"
+            if problem == "no answer in time":
+                remedy = "check whether its process or its machine hangs, and the firewall"
+            yield Result("connection", FAIL, problem, remedy, MASTER, one.address)
+        elif master is None or master.reachable:  # `peers` reports one that is down
+            remedy = remedy or "correct the address or open the port; other masters forward requests meanwhile"
+            name = master.name if master else one.address
+            yield Result("connection", WARN, f"this client cannot reach it: {problem}", remedy, MASTER, name)
+    clusters = {one.own.cluster_id: one.address for one in facts.contacts if one.own and one.own.cluster_id}
+    if len(clusters) > 1:
+        text = f"{' and '.join(clusters.values())} belong to different clusters"
+        yield Result("connection", FAIL, text, "name only the masters of one cluster", CLIENT)
+
+
+def credentials(facts: Facts) -> Iterator[Result]:
+    refusals = [one for one in facts.contacts if one.is_refused]
+    for one in refusals:
+        problem, remedy = _split(one.error)
+        remedy = remedy or "use a valid token (--token-file) or certificate with at least the role viewer"
+        yield Result("credentials", FAIL, problem, remedy, MASTER, one.address)
+    if caller := facts.caller:
+        text = f"{caller}" + f", role {caller.role}" * bool(caller.role)
+        left_ms = caller.expires_at_ms - facts.now_ms
+        has_end = caller.proof == "token" and caller.expires_at_ms > 0
+        text += f"; the token expires in {time_left(left_ms)}" if has_end else ""
+        status = WARN if has_end and left_ms < TOKEN_WARN_MS else OK
+        yield Result("credentials", status, text, "get a new one from `tiflow token create`", CLIENT)
+
+
+def quorum(facts: Facts) -> Iterator[Result]:
+    if not facts.masters:
+        is_refused = any(one.is_refused for one in facts.contacts)
+        why = "the masters refuse this client" if is_refused else "no master answers"
+        why = "the settings of this client are invalid" if facts.client_error else why
+        yield Result("quorum", UNKNOWN, f"the cluster was not checked: {why}")
+    elif trouble := diagnose(facts.masters):
+        problem, remedy = _split(trouble)
+        yield Result("quorum", FAIL, problem, remedy or "see `tiflow raft status` and the runbooks")
+    elif facts.leader_error:
+        yield Result("quorum", FAIL, facts.leader_error, "retry; then see `tiflow raft status` and its log")
+    else:
+        up = [master for master in facts.masters if master.reachable]
+        leader = max(up, key=lambda master: (master.role == "leader", master.term))
+        yield Result("quorum", OK, f"{len(up)} of {len(facts.masters)} masters are up; the leader is {leader.name}")
+
+
+def peers(facts: Facts) -> Iterator[Result]:
+    names = {master.address: master.name or master.address for master in facts.masters}
+    followers = {peer.name: peer for master in facts.masters if master.role == "leader" for peer in master.peers}
+    own_errors = {one.address: one.error for one in facts.contacts}
+    for master in facts.masters if len(facts.masters) > 1 else ():
+        name, peer = names[master.address], followers.get(master.address)
+        cut_off = [
+            one.own.name
+            for one in facts.contacts
+            if one.own and any(seen.address == master.address and not seen.reachable for seen in one.view)
+        ]
+        if not master.reachable:
+            problem, remedy = _split(own_errors.get(master.address) or master.error)
+            status, text = FAIL, f"does not answer: {problem}"
+            remedy = remedy or "start it; if it runs, check whether it hangs, and its log and the network"
+        elif cut_off:
+            status, text = FAIL, f"runs, but {', '.join(cut_off)} cannot reach it"
+            remedy = "check the network and the certificates between the masters"
+        elif peer and not peer.connected:
+            status, text = FAIL, "answers, but gets no log from the leader"
+            remedy = "open the port of [raft] port between the masters; see its log"
+        elif master.learner or (peer and peer.lag > BEHIND_MAX):
+            status, text = WARN, "lost its data, and catches up" if master.learner else "is far behind the leader"
+            remedy = "stop no other master until `tiflow raft status` shows no lag"
+        else:
+            status, text, remedy = OK, "reachable from the other masters", ""
+        yield Result("peers", status, text, remedy, MASTER, name)
+
+
+def executors(facts: Facts) -> Iterator[Result]:
+    if facts.executors is None:
+        if facts.masters:
+            yield Result("executors", UNKNOWN, facts.leader_error)
+        return
+    listed = by_name(facts.executors).values()
+    for one in listed:
+        if one.state == "gone":
+            if not one.drain and facts.now_ms - (one.gone_at_ms or 0) < GONE_WARN_MS:
+                remedy = "start it again, unless it was stopped on purpose; the log on its machine says why"
+                yield Result("executors", WARN, "gone within the last hour", remedy, EXECUTOR, one.name)
+        elif not one.connected:
+            remedy = "check that it runs, and that it reaches the masters"
+            yield Result("executors", WARN, "has no session with the leader", remedy, EXECUTOR, one.name)
+        elif trouble := one.trouble or one.unhealthy or one.stuck:
+            remedy = "see `tiflow executor get NAME` and `tiflow executor log NAME`"
+            yield Result("executors", WARN, trouble, remedy, EXECUTOR, one.name, 0)
+        elif one.relay:
+            remedy = "repair the network between it and the leader; it gets tasks meanwhile"
+            yield Result("executors", WARN, f"its session is relayed by {one.relay}", remedy, EXECUTOR, one.name)
+    counts = Counter(one.state for one in listed)
+    text = ", ".join(f"{count} {state}" for state, count in sorted(counts.items())) or "none has registered"
+    remedy = "jobs wait until you start an executor (`tiflow executor --help`), or undrain one"
+    yield Result("executors", OK if counts["alive"] else WARN, text, remedy)
+
+
+def metadata(facts: Facts) -> Iterator[Result]:
+    if facts.cluster is None:
+        if facts.masters:
+            yield Result("metadata", UNKNOWN, facts.leader_error)
+        return
+    store = facts.cluster.metadata
+    place = f"the database {store.url}" if store.url else "the archive on the masters"
+    remedy = "check the database server, and [metadata] url" if store.url else "see the log of the leader"
+    if store.state == "unavailable" or store.error:
+        text = f"{place} is {store.state}: {store.error}"
+        yield Result("metadata", FAIL, text, f"{remedy}; jobs still run, but are not archived")
+    elif store.state != "available" or store.note or store.behind > BEHIND_MAX:
+        text = f"{place} is {store.state}, {store.behind} revisions behind" + f": {store.note}" * bool(store.note)
+        yield Result("metadata", WARN, text, "see `tiflow cluster status` and the runbooks")
+    else:
+        yield Result("metadata", OK, f"{place} is available")
+    if store.backup_error:
+        yield Result("backup", FAIL, store.backup_error, "check [backup] to in the settings of the masters")
+    elif store.backup_at_ms:
+        yield Result("backup", OK, f"the last one is {time_left(facts.now_ms - store.backup_at_ms)} old")
+
+
+def versions(facts: Facts) -> Iterator[Result]:
+    up = [master for master in facts.masters if master.reachable]
+    if not up:
+        return
+    usual = Counter(master.version for master in up).most_common(1)[0][0]
+    found = [(MASTER, master.name, master.version) for master in up]
+    found += [(EXECUTOR, host.name, host.version) for host in facts.executor_hosts if not facts.executors]
+    found += [(EXECUTOR, one.name, one.version) for one in facts.executors or () if one.state != "gone"]
+    others = [one for one in (*found, (CLIENT, "", facts.client.version)) if one[2] not in ("", usual)]
+    for kind, name, version in others:
+        remedy = "install the same release everywhere, first on the masters"
+        yield Result("versions", WARN, f"has {version}; most masters have {usual}", remedy, kind, name)
+    if upgrade := facts.cluster and facts.cluster.upgrade:
+        remedy = "finish it, then run `tiflow cluster finalize-upgrade`"
+        why = obstacles(upgrade)
+        yield Result("versions", WARN, "an upgrade is not finalized" + f": {why}" * bool(why), remedy)
+    elif not others:
+        yield Result("versions", OK, f"all that answer have {usual}")
+
+
+def security(facts: Facts) -> Iterator[Result]:
+    for master in facts.masters:
+        if master.auth == "insecure":
+            text, remedy = "anyone who reaches its port can run code", "remove --insecure; see `tiflow cert --help`"
+            yield Result("security", WARN, text, remedy, MASTER, master.name)
+        elif master.auth not in ("", "required"):
+            text, remedy = "accepts callers without a role", "after the upgrade, run `tiflow cluster require-auth`"
+            yield Result("security", WARN, text, remedy, MASTER, master.name)
+
+
+CHECKS = (connection, credentials, quorum, peers, executors, metadata, versions, security)
