@@ -62,7 +62,7 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
         cluster.kill(name)
     diagnosis = client.diagnose()
     assert found(diagnosis, "quorum") == {("cluster", "fail")}
-    assert sorted(status for _, status in found(diagnosis, "peers")) == ["fail", "fail", "ok"]
+    assert sorted(status for _, status in found(diagnosis, "peers")) == ["fail", "fail"]
     assert {("e1", "ok"), ("m3", "ok")} == found(diagnosis, "open-files")
     assert "executor_started" in client.executor_log("e1")
 

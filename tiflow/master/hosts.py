@@ -2,6 +2,7 @@
 
 import asyncio
 import heapq
+import time
 from typing import Any
 
 import grpc
@@ -30,6 +31,7 @@ from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
+REUSE_S = 30.0  #: of the answers in a large cluster, because each costs 2 ms of CPU with TLS
 REPLY_BYTES_MAX = 1 << 20
 FACTS_BYTES_MAX = 4 << 10  #: without settings, so that one executor cannot make a page too large
 _OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_receive_message_length": REPLY_BYTES_MAX}).items())
@@ -46,6 +48,8 @@ class HostService:
         self._credentials = credentials
         self._masters = config.raft.peers or (config.advertise_addr,)
         self._connections = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor
+        self._reused_until_s = 0.0
 
     async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or self._own()
@@ -58,7 +62,16 @@ class HostService:
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
         state = self._machine.state
         names = heapq.nsmallest(api.HOSTS_PER_PAGE, (name for name in state.names if name > request.after))
-        return await asyncio.gather(*(self._ask_executor(state.executors[state.names[name]]) for name in names))
+        if len(state.names) <= api.HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
+            self._answers, self._reused_until_s = {}, time.monotonic() + REUSE_S
+        answers = self._answers
+
+        async def ask(executor: Executor) -> HostInfo:
+            if executor.uid not in answers:
+                answers[executor.uid] = await self._ask_executor(executor)
+            return answers[executor.uid]
+
+        return await asyncio.gather(*(ask(state.executors[state.names[name]]) for name in names))
 
     async def report_executor(self, request: api.ReportExecutor, caller: Caller) -> HostInfo:
         state, name = self._machine.state, request.name

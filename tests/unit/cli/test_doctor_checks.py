@@ -1,12 +1,18 @@
 """The checks of `tiflow doctor`, on facts that are hard to produce with real machines."""
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from tiflow import __version__
 from tiflow.cli.doctor import _show
+from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
+from tiflow.config.master import MasterConfig
+from tiflow.master.hosts import HostService
 from tiflow.metrics import Histogram
 from tiflow.security.redaction import redact, redact_value
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
@@ -102,3 +108,20 @@ def test_secrets_are_redacted(text: str):
     assert "planted" not in redact(f"before {text} after")
     assert redact(f"before {text} after").split()[-1] == "after"
     assert "planted" not in str(redact_value({"a": [{"b": text}], "url": "mysql://u:is planted@db"}))
+
+
+def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
+    executors = {f"e{n:03}": SimpleNamespace(uid=f"e{n:03}") for n in range(250)}
+    state, asked = SimpleNamespace(names={name: name for name in executors}, executors=executors), []
+    service = HostService(MasterConfig(), None, SimpleNamespace(state=state), None, None)
+
+    async def answer(executor) -> HostInfo:
+        asked.append(executor.uid)
+        return HostInfo(executor.uid)
+
+    monkeypatch.setattr(service, "_ask_executor", answer)
+    monkeypatch.setattr(facts, "ask", lambda _, to, request: asyncio.run(service.inspect_executors(request, None)))
+    monkeypatch.setattr("tiflow.master.hosts.REUSE_S", float("inf"))
+    for found in (Facts(), Facts()):
+        facts._ask_executors(None, found)
+        assert [one.name for one in found.executor_hosts] == asked == list(executors)

@@ -109,8 +109,10 @@ def peers(facts: Facts) -> Iterator[Result]:
         elif master.learner or (peer and peer.lag > BEHIND_MAX):
             status, text = WARN, "lost its data, and catches up" if master.learner else "is far behind the leader"
             remedy = "stop no other master until `tiflow raft status` shows no lag"
-        else:
+        elif any(other.reachable and other is not master for other in facts.masters):
             status, text, remedy = OK, "reachable from the other masters", ""
+        else:
+            continue
         yield Result("peers", status, text, remedy, MASTER, name)
 
 

@@ -173,7 +173,7 @@ def _ask_cluster(masters: MasterChannel, facts: Facts) -> None:
 def _ask_executors(masters: MasterChannel, facts: Facts) -> None:
     after = ""
     while not isinstance(page := ask(masters, facts.via, api.InspectExecutors(after)), TiflowError):
-        facts.executor_hosts += page
+        facts.executor_hosts += tuple(page)
         if len(page) < api.HOSTS_PER_PAGE:
             return
         after = page[-1].name
