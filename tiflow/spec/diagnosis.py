@@ -40,7 +40,7 @@ class Finding(Struct, frozen=True):
     #: certificate, open-files, cgroups, ports or machines
     check: str
     status: str  #: ok, warn, fail or unknown
-    kind: str  #: cluster, master, executor, client, or machine: the one on which the check runs
+    kind: str  #: cluster, master, executor, client, or machine (the one on which the check runs)
     names: tuple[str, ...]  #: of the masters or executors, the worst first
     message: str  #: what was found; of measured values, the worst
     remedy: str = ""  #: what to do; "" if there is nothing to do
