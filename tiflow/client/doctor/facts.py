@@ -127,7 +127,6 @@ def _contact(masters: MasterChannel, address: str) -> Contact:
     if isinstance(reply, TiflowError):
         # without the address and the advice, so that equal reasons are equal texts
         reason = str(reply).removeprefix(f"no master answered at {address}: ").partition("; is the cluster up")[0]
-        reason += " (does it use TLS? then set --ca-path)" if "does it use TLS" in str(reply) else ""
         return Contact(address, error=reason, is_refused=isinstance(reply, Unauthenticated | PermissionDenied))
     own, view = reply[0], ask(masters, address, api.RaftStatus(all=True))
     at_ms = own.clock_at_ms
