@@ -17,7 +17,7 @@ N ?= 2000
 .PHONY: engine
 engine: bin/tiflow  ## Install everything to run tiflow; creates bin/tiflow
 	@# with PYTHONDONTWRITEBYTECODE, each command would otherwise compile its modules again
-	@$(PY) -m compileall -q tiflow
+	@$(PY) -m compileall -qq tiflow || true
 	$(if $(filter engine,$(MAKECMDGOALS)),@echo "tiflow is installed. Next: . .venv/bin/activate && tiflow dev")
 
 .PHONY: demo

@@ -19,8 +19,7 @@ from tiflow.rpc.channel import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
-from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
-from tiflow.spec.attempts import JobErrors, PlacedTask, TaskAttempts
+from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.diagnosis import Diagnosis
 from tiflow.spec.model import JobSpec
 from tiflow.spec.overview import ClusterOverview

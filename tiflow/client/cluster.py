@@ -11,14 +11,13 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.race import race
-from tiflow.security.principal import Principal
-from tiflow.spec.health import diagnose, leader_of
-from tiflow.spec.overview import ClusterOverview
 from tiflow.rpc.status import is_unknown_method
 from tiflow.security.principal import Principal
 from tiflow.spec.attempts import PlacedTask
 from tiflow.spec.diagnosis import OLD_RELEASE, Diagnosis, HostInfo
 from tiflow.spec.executors import STATES, by_name, find, matches
+from tiflow.spec.health import diagnose, leader_of
+from tiflow.spec.overview import ClusterOverview
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 from tiflow.values import split_commas
