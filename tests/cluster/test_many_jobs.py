@@ -13,6 +13,7 @@ from tests.cluster.harness import SLOWDOWN
 from tests.cluster.many_jobs import COPIES, ROWS
 from tests.hostile import probe
 from tiflow.rpc import api
+from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Selector
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
@@ -81,6 +82,7 @@ def read(ask: Ask) -> None:
     assert ids(limit=1_000, state="created") == [f"waiting-{COPIES - back}" for back in range(1, 1_001)]
     assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
     assert ids(state="failed") == ["failed"]
+    assert ids(filter=JobFilter(q="rare")) == []
     assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
     for id in ("large", f"waiting-{COPIES - 1}"):
         for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):

@@ -194,6 +194,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     while page is None or page.next:
         seen += (page := viewer.list(limit=2, before_uid=page.next if page is not None else 0))
     assert [job.id for job in seen if job.id != "pool"] == [long.id, first.id]
+    assert viewer.list(project="red") == viewer.list(project=["red", "green"], search="hidden") == ()
     assert [project.name for project in viewer.projects.list()] == ["green"]
     for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request

@@ -7,7 +7,7 @@ from typing import Any, Self, Unpack
 from tiflow.aio.pool import Pool, T
 from tiflow.client.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
-from tiflow.client.jobs import JobList
+from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.options import (
     JobOptions,
@@ -139,25 +139,38 @@ class Client:
         """Return the current description of a job, without the items of its tasks. Raises NotFound."""
     async def explain(self, id: str) -> tuple[Explanation, ...]:
         """Explain why tasks of a job wait, for each group that has waiting tasks. Raises NotFound."""
-    async def list(self, *, limit: int = 100, state: str = "", before_uid: int = 0) -> JobList:
-        """List jobs, the newest first, including archived ones."""
+    async def list(
+        self,
+        *,
+        limit: int = 100,
+        state: str | Iterable[str] = "",
+        project: str | Iterable[str] = "",
+        type: str | Iterable[str] = "",
+        labels: Mapping[str, str] | None = None,
+        schedule: str = "",
+        search: str = "",
+        submitted_after_ms: int = 0,
+        submitted_before_ms: int = 0,
+        before_uid: int = 0,
+    ) -> JobList:
+        """List the jobs that match all filters, the newest first, including archived ones."""
     def events(self, id: str) -> AsyncGenerator[JobEvent]:
         """Yield the events in the history of a job, the oldest first. Raises NotFound."""
     async def story(self, id: str, *, group: str = "", index: int | None = None) -> JobStory:
         """Return the history of the tasks of a job: placements, starts, ends and lost executors."""
-    async def cancel(self, id: str) -> JobInfo:
+    async def cancel(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Cancel a job. An ended job does not change."""
-    async def pause(self, id: str) -> JobInfo:
+    async def pause(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Stop placing tasks of a job. An ended job does not change."""
-    async def resume(self, id: str) -> JobInfo:
+    async def resume(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Resume a paused job."""
-    async def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
+    async def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = (), uid: int = 0) -> JobInfo:
         """Run the failed and canceled tasks of an ended job again."""
     async def restart(self, id: str, member: str = "") -> JobInfo:
         """Start new attempts of the members of a long-running job. They continue from their checkpoints."""
     async def update(self, id: str, new: JobSpec | Mapping[str, Any]) -> JobChange:
         """Change a long-running job. Its job master restarts, and replaces the workers whose declaration changes."""
-    async def delete(self, id: str) -> None:
+    async def delete(self, id: str, *, uid: int = 0) -> None:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
     def watch(self, id: str) -> AsyncGenerator[JobInfo]:
         """Yield the state of a job now and after each change, until it has ended. Raises NotFound."""

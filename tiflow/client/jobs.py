@@ -7,15 +7,16 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Self
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from tiflow import ids
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.cluster import ClusterMethods
 from tiflow.client.fetch import Fetcher
 from tiflow.client.files import FileList, TaskFile, list_files
+from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import check_type
 from tiflow.client.progress import follow
@@ -27,6 +28,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
+from tiflow.spec.job_filter import JobFilter, parse_states
 from tiflow.spec.model import JobSpec
 from tiflow.spec.parse import master_work
 from tiflow.spec.python import calls
@@ -38,7 +40,6 @@ from tiflow.spec.views import (
     JobChange,
     JobEvent,
     JobInfo,
-    JobPage,
     JobStory,
     JobUpdate,
     MemberReply,
@@ -46,22 +47,7 @@ from tiflow.spec.views import (
 )
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
-LIST_MAX = 1_000
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
-
-
-class JobList(tuple[JobInfo, ...]):
-    """A page of jobs, as a tuple of `JobInfo`."""
-
-    next: int = 0  #: `before_uid` for the next page; 0 on the last page
-    warning: str = ""  #: why archived jobs are missing; "" if none are
-
-    @classmethod
-    def of(cls, page: JobPage) -> Self:
-        """Create a list from the answer of a master."""
-        listed = cls(page.jobs)
-        listed.next, listed.warning = page.next, page.warning
-        return listed
 
 
 class JobMethods(ClusterMethods):
@@ -84,19 +70,46 @@ class JobMethods(ClusterMethods):
         """Explain why tasks of a job wait, for each group that has waiting tasks. Raises NotFound."""
         return self._masters.call(api.ExplainJob(id=id))
 
-    def list(self, *, limit: int = 100, state: str = "", before_uid: int = 0) -> JobList:
-        """List jobs, the newest first, including archived ones.
+    def list(
+        self,
+        *,
+        limit: int = 100,
+        state: str | Iterable[str] = "",
+        project: str | Iterable[str] = "",
+        type: str | Iterable[str] = "",
+        labels: Mapping[str, str] | None = None,
+        schedule: str = "",
+        search: str = "",
+        submitted_after_ms: int = 0,
+        submitted_before_ms: int = 0,
+        before_uid: int = 0,
+    ) -> JobList:
+        """List the jobs that match all filters, the newest first, including archived ones.
 
         Args:
             limit: Maximum number of jobs.
-            state: Only list jobs in this state, for example "Running". Default: all states.
+            state: One or more states, for example "Running". Default: all states.
+            project: One or more projects. Default: all projects.
+            type: One or more types, for example "command". Default: all types.
+            labels: Labels that a job must have.
+            schedule: Only list the runs of this schedule.
+            search: A part of the id.
+            submitted_after_ms: Only list jobs that were submitted after this time.
+            submitted_before_ms: Only list jobs that were submitted before this time.
             before_uid: The `next` of the previous page, to get the page after it.
         """
-        page = self._masters.call(api.ListJobs(limit=limit, state=state, before_uid=before_uid))
-        while page.next and page.next not in [job.uid for job in page.jobs[-1:]]:  # the search has only paused
-            more = self._masters.call(api.ListJobs((limit or 100) - len(page.jobs), state, page.next))
-            page = replace(more, jobs=page.jobs + more.jobs)
-        return JobList.of(page)
+        check_type("limit", limit, int)
+        wanted = JobFilter(
+            state=parse_states(several(state), "state"),
+            project=several(project),
+            type=several(type),
+            label=tuple(f"{key}={value}" for key, value in (labels or {}).items()),
+            schedule=schedule,
+            q=search,
+            submitted_after_ms=submitted_after_ms,
+            submitted_before_ms=submitted_before_ms,
+        )
+        return find_jobs(self._masters, wanted, limit or 100, before_uid)
 
     def events(self, id: str) -> Iterator[JobEvent]:
         """Yield the events in the history of a job, the oldest first. Raises NotFound."""
@@ -122,26 +135,42 @@ class JobMethods(ClusterMethods):
         """
         return self._masters.call(api.GetJobStory(id=id, group=group, index=index))
 
-    def cancel(self, id: str) -> JobInfo:
+    def cancel(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Cancel a job. An ended job does not change.
 
         Running tasks get SIGTERM, and SIGKILL after their grace period. Use `wait` to wait for their end.
-        """
-        return self._masters.call(api.CancelJob(id=id))
 
-    def pause(self, id: str) -> JobInfo:
+        Args:
+            id: The job id.
+            reason: Text for the history of the job.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
+        """
+        return self._change(api.CancelJob(id, reason, uid))
+
+    def pause(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
         """Stop placing tasks of a job. An ended job does not change.
 
         Tasks that are already placed run to their end. The job master and the workers of a long-running job are
         stopped, and resume from their checkpoints after `resume`.
+
+        Args:
+            id: The job id.
+            reason: Text for the history of the job.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
         """
-        return self._masters.call(api.PauseJob(id=id))
+        return self._change(api.PauseJob(id, reason, uid))
 
-    def resume(self, id: str) -> JobInfo:
-        """Resume a paused job."""
-        return self._masters.call(api.ResumeJob(id=id))
+    def resume(self, id: str, *, reason: str = "", uid: int = 0) -> JobInfo:
+        """Resume a paused job.
 
-    def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = ()) -> JobInfo:
+        Args:
+            id: The job id.
+            reason: Text for the history of the job.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
+        """
+        return self._change(api.ResumeJob(id, reason, uid))
+
+    def retry(self, id: str, *, group: str = "", tasks: Iterable[int] = (), uid: int = 0) -> JobInfo:
         """Run the failed and canceled tasks of an ended job again.
 
         Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The timeouts of
@@ -151,6 +180,7 @@ class JobMethods(ClusterMethods):
             id: The job id.
             group: Only retry tasks of this group. Default: all groups.
             tasks: Only retry the tasks with these indexes in `group`. Default: all tasks.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
 
         Raises:
             NotFound: The job does not exist.
@@ -163,8 +193,21 @@ class JobMethods(ClusterMethods):
             token=ids.new_uid(self._rng),  # generated once, so that a repeated request has no further effect
             group=group,
             tasks=tuple((index, index + 1) for index in sorted(set(tasks))),
+            uid=uid,
         )
-        return self._masters.call(request)
+        return self._change(request)
+
+    def _change(self, request: api.Request[api.Reply], done_if: type[NotFound] | None = None) -> api.Reply:
+        """Send a request that has an `id` and a `uid`. For an older master, the uid is compared here."""
+        try:
+            return self._masters.call(request, done_if=done_if)
+        except InvalidArgument as error:
+            if not api.is_unknown_field(error):
+                raise
+        fields = asdict(request)
+        if self.get(fields["id"]).uid != fields["uid"]:
+            raise NotFound(f"job {fields['id']} with uid {fields['uid']} was deleted; a newer job has the same id")
+        return self._masters.call(replace(request, uid=0), done_if=done_if)
 
     def restart(self, id: str, member: str = "") -> JobInfo:
         """Start new attempts of the members of a long-running job. They continue from their checkpoints.
@@ -210,9 +253,14 @@ class JobMethods(ClusterMethods):
         check(spec)
         return self._masters.call(api.UpdateJob(spec))
 
-    def delete(self, id: str) -> None:
-        """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended."""
-        self._masters.call(api.DeleteJob(id=id), done_if=NotFound)
+    def delete(self, id: str, *, uid: int = 0) -> None:
+        """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended.
+
+        Args:
+            id: The job id.
+            uid: Raise NotFound unless the job has this `JobInfo.uid`. Default: any job with this id.
+        """
+        self._change(api.DeleteJob(id, uid), done_if=NotFound)
 
     def watch(self, id: str) -> Iterator[JobInfo]:
         """Yield the state of a job now and after each change, until it has ended. Raises NotFound."""

@@ -221,20 +221,26 @@ class Service(StateReader):
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
-        return await self._order(CancelJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
+        uid = await self._uid(request.id, request.uid, caller)
+        return await self._order(CancelJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def pause_job(self, request: api.PauseJob, caller: Caller) -> JobInfo:
-        return await self._order(PauseJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
+        uid = await self._uid(request.id, request.uid, caller)
+        return await self._order(PauseJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def resume_job(self, request: api.ResumeJob, caller: Caller) -> JobInfo:
-        return await self._order(ResumeJob(request.id, caller.job_uid, by=caller.name, reason=request.reason))
+        uid = await self._uid(request.id, request.uid, caller)
+        return await self._order(ResumeJob(request.id, uid, by=caller.name, reason=request.reason))
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
+        uid = await self._uid(request.id, request.uid, caller)
         return await self.run_again(
-            RetryTasks(
-                request.id, request.token, caller.job_uid, group=request.group, tasks=request.tasks, by=caller.name
-            )
+            RetryTasks(request.id, request.token, uid, group=request.group, tasks=request.tasks, by=caller.name)
         )
+
+    async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
+        """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""
+        return (await self.find(await self.read(), job_id, uid))[1].uid if uid else caller.job_uid
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
         """Apply the command, and return the job."""
@@ -267,12 +273,13 @@ class Service(StateReader):
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete the job, and archived jobs with the same id."""
+        job_uid = await self._uid(request.id, request.uid, caller)
         leader, archive = self.leader, self.archive
         job = self.state.jobs.get(request.id)
-        uid_max = caller.job_uid or self.state.revision  # later jobs with the same id are not deleted
+        uid_max = job_uid or self.state.revision  # later jobs with the same id are not deleted
         in_state = True
         try:
-            await self._proposer.propose(DeleteJob(request.id, caller.job_uid))
+            await self._proposer.propose(DeleteJob(request.id, job_uid))
         except NotFound:
             in_state = False
         state = self.state

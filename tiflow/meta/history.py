@@ -1,10 +1,11 @@
 """Reads archived jobs from the metadata database. All functions block: call them in a thread."""
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
+from msgspec import msgpack
 
 from tiflow.errors import Unavailable
 from tiflow.meta.job_records import saved_of
@@ -24,6 +25,7 @@ from tiflow.meta.tables import (
 from tiflow.sched.model import ArchivedJob, Saved
 from tiflow.sched.snapshot import decode_state
 from tiflow.sched.state import State
+from tiflow.spec.job_filter import STATES, JobFilter
 
 LIMIT_MAX = 1_000
 ARCHIVE_BYTES_MAX = 16 << 30  #: maximum size of an unpacked archive; a larger one is corrupt
@@ -57,10 +59,10 @@ class History:
         before_uid: int = 0,
         after_uid: int = 0,
         ended_only: bool = False,
-        info_parts: Sequence[bytes] = (),
+        like: JobFilter | None = None,
     ) -> list[JobRow]:
         """Return the newest jobs first, between the two uids and without their specs. `before_uid` is the uid of the
-        last job on the previous page. With `info_parts`, `JobRow.info` must contain one of them."""
+        last job on the previous page. `like` removes most jobs that do not match it; check the others."""
         columns = [sa.literal(b"").label("spec") if column is JOBS.c.spec else column for column in _COLUMNS]
         query = sa.select(*columns).order_by(JOBS.c.uid.desc()).limit(min(limit, LIMIT_MAX))
         if state:
@@ -71,8 +73,8 @@ class History:
             query = query.where(JOBS.c.uid > after_uid)
         if ended_only:
             query = query.where(HAS_ENDED)
-        if info_parts:
-            query = query.where(sa.or_(*(sa.func.instr(JOBS.c.info, part) > 0 for part in info_parts)))
+        if like is not None:
+            query = query.where(*_conditions(like))
         return self._read(lambda connection: _job_rows(connection, query))
 
     def nth_uid(self, count: int, *, state: str, before_uid: int) -> int:
@@ -167,6 +169,27 @@ def unpack_archive(body: bytes) -> State:
     inflate = zlib.decompressobj()
     data = inflate.decompress(body, ARCHIVE_BYTES_MAX)
     return decode_state(data)
+
+
+def _conditions(wanted: JobFilter) -> Iterator[sa.ColumnElement[bool]]:
+    def has_pair(key: str, value: str) -> sa.ColumnElement[bool]:
+        return sa.func.instr(JOBS.c.info, msgpack.encode(key) + msgpack.encode(value)) > 0
+
+    def as_ascii(text: str) -> str:  # MySQL refuses to compare other text with these columns
+        return text.encode("ascii", "replace").decode()
+
+    if wanted.state:
+        yield JOBS.c.state.not_in([name for name in STATES if name not in wanted.state])  # see HAS_ENDED
+    if wanted.type:
+        yield JOBS.c.type.in_(list(map(as_ascii, wanted.type)))
+    if wanted.project:
+        yield sa.or_(*(has_pair("project", name) for name in wanted.project))
+    yield from (has_pair(key, value) for key, value in wanted.labels().items())
+    yield from (sa.func.instr(JOBS.c.id, as_ascii(part)) > 0 for part in (wanted.q, wanted.schedule) if part)
+    if wanted.submitted_after_ms:
+        yield JOBS.c.submitted_at_ms > wanted.submitted_after_ms
+    if wanted.submitted_before_ms:
+        yield JOBS.c.submitted_at_ms < wanted.submitted_before_ms
 
 
 def _job_rows(connection: sa.Connection, query: sa.Select[Any]) -> list[JobRow]:

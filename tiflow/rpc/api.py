@@ -22,6 +22,7 @@ from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttemp
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
+from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
@@ -118,15 +119,26 @@ class ListJobs(Request[JobPage], frozen=True):
     limit: Count = 100
     state: Text = ""  #: only jobs in this state; "": all
     before_uid: Count = 0  #: `next` of the previous page; 0: first page
+    filter: JobFilter | None = None  #: with it, a page that is not the last one may be short
+
+
+def list_jobs(wanted: JobFilter, limit: int, before_uid: int) -> ListJobs:
+    """Return the request for a filter, if possible in the form that older masters know."""
+    limit = min(limit, 1_000)
+    if wanted.has_only_states and len(wanted.state) <= 1:
+        return ListJobs(limit, "".join(wanted.state), before_uid)
+    return ListJobs(limit, "", before_uid, wanted)
 
 
 class CancelJob(Request[JobInfo], frozen=True):
     id: Text
     reason: Text = ""  #: for the history of the job
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class DeleteJob(Request[None], frozen=True):
     id: Text
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class PauseJob(Request[JobInfo], frozen=True):
@@ -134,11 +146,13 @@ class PauseJob(Request[JobInfo], frozen=True):
 
     id: Text
     reason: Text = ""  #: for the history of the job
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ResumeJob(Request[JobInfo], frozen=True):
     id: Text
     reason: Text = ""  #: for the history of the job
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class RetryJob(Request[JobInfo], frozen=True):
@@ -148,6 +162,7 @@ class RetryJob(Request[JobInfo], frozen=True):
     token: Text
     group: Text = ""  #: only tasks of this group; "": all groups
     tasks: tuple[tuple[Count, Count], ...] = ()  #: ranges [start, stop) of the group; (): all tasks
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class RestartJob(Request[JobInfo], frozen=True):
@@ -780,6 +795,11 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
         key = at.strip(".`") or kind.__name__
         raise InvalidArgument(f"{key}: {text[:1].lower()}{text[1:500]}") from None
     return request
+
+
+def is_unknown_field(error: InvalidArgument) -> bool:
+    """Whether the master refused a request because its release does not know a field."""
+    return "object contains unknown field" in str(error)
 
 
 def decode_reply(kind: type[Request[Reply]], data: bytes) -> Reply:

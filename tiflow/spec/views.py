@@ -145,6 +145,13 @@ class JobPage(Struct, frozen=True):
     counts: dict[str, int] = {}  #: all jobs, by state
 
 
+class DeletedJob(Struct, frozen=True):
+    """What `tiflow job delete` prints as data."""
+
+    id: str
+    deleted: bool = True
+
+
 class Ended(Struct, frozen=True):
     """The end of tasks [start, stop) of a group, as recorded in the log."""
 

@@ -8,8 +8,9 @@ from msgspec import Meta, Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
+from tiflow.spec.job_filter import JobFilter
 from tiflow.web.engine import JobError
-from tiflow.web.jobs import JobFilter, find_jobs
+from tiflow.web.jobs import find_jobs
 from tiflow.web.route import ANSWER_S_MAX, PAGE_SIZE_MAX, Call, Parameters
 
 JOBS_MAX, PAGES_MAX, AT_ONCE = 1_000, 100, 20

@@ -1,7 +1,6 @@
 """The routes for jobs and schedules that do more than pass on a request."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import aclosing, suppress
 from random import SystemRandom
 from typing import Annotated, Any, Literal
@@ -13,12 +12,10 @@ from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.ids import new_id
 from tiflow.rpc import api
-from tiflow.sched.model import JobState
-from tiflow.spec.cron import schedule_of
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
+from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import JobSpec
-from tiflow.spec.parse import parse_labels
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.values import parse_duration_ms
@@ -26,17 +23,6 @@ from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
 
 WAIT_MS_MAX = 30_000
-
-
-class JobFilter(Parameters, frozen=True):
-    state: tuple[JobState, ...] = ()
-    type: tuple[str, ...] = ()
-    project: tuple[str, ...] = ()
-    label: Annotated[tuple[str, ...], Meta(description="`key=value`; all must match")] = ()
-    schedule: Annotated[str, Meta(description="only jobs with the id of a run of this schedule")] = ""
-    q: Annotated[str, Meta(description="a part of the id")] = ""
-    submitted_after_ms: api.Count = 0
-    submitted_before_ms: api.Count = 0
 
 
 _PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter)]
@@ -110,37 +96,23 @@ class Events(Struct, frozen=True):
 
 async def list_jobs(call: Call) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
-    only_states, size = wanted == JobFilter(state=wanted.state), call.query.size
-    page = await find_jobs(call, wanted, call.position(api.Count, 0), size if only_states else PAGE_SIZE_MAX)
-    last = page.jobs[size - 1].uid if len(page.jobs) > size else page.next
-    is_counted = only_states and not call.by.principal.projects
+    page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
+    is_counted = wanted.has_only_states and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None
-    jobs = [job_view(job) for job in page.jobs[:size]]
+    jobs = [job_view(job) for job in page.jobs]
     jobs = [replace(job, waiting=None) for job in jobs] if call.without_leader else jobs
-    return Jobs(jobs, call.page_token(last) if last else "", total, page.counts, page.warning)
+    return Jobs(jobs, call.page_token(page.next) if page.next else "", total, page.counts, page.warning)
 
 
 async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:
-    """Return those of the next `limit` jobs that match."""
-    matches, states = _matcher(wanted), set(map(str, wanted.state)) or {""}
-    pages = [await call.ask(api.ListJobs(max(1, limit // len(states)), state, before_uid)) for state in states]
-    last = max(page.next for page in pages)  # all lists are complete down to this uid
-    found = {job.uid: job for page in pages for job in page.jobs if job.uid >= last and matches(job)}
-    jobs = tuple(found[uid] for uid in sorted(found, reverse=True))
-    return JobPage(jobs, last, max(page.warning for page in pages), pages[-1].counts)
-
-
-def _matcher(wanted: JobFilter) -> Callable[[JobInfo], bool]:
-    types, projects = {OUR_TYPES.get(name, name) for name in wanted.type}, set(wanted.project)
-    labels = parse_labels(wanted.label, "label").items()
-    return lambda job: (
-        wanted.q in job.id
-        and (not types or job.type in types)
-        and (not projects or job.project in projects)
-        and labels <= job.labels.items()
-        and (not wanted.schedule or schedule_of(job.id) == wanted.schedule)
-        and wanted.submitted_after_ms < job.submitted_at_ms < (wanted.submitted_before_ms or float("inf"))
-    )
+    """Return up to `limit` jobs that match. A page that is not the last one may be short."""
+    wanted = replace(wanted, type=tuple(OUR_TYPES.get(name, name) for name in wanted.type))
+    try:
+        return await call.ask(api.list_jobs(wanted, limit, before_uid))
+    except InvalidArgument as error:
+        if not api.is_unknown_field(error):
+            raise
+        return wanted.apply(await call.ask(api.ListJobs(PAGE_SIZE_MAX, "", before_uid)), limit)
 
 
 async def submit_job(call: Call) -> Job:

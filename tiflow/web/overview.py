@@ -9,11 +9,12 @@ from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
+from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.overview import Overview
 from tiflow.web.cluster import Caller, Raft, get_caller, get_raft
 from tiflow.web.engine import Job, job_view
-from tiflow.web.jobs import JobFilter, find_jobs
-from tiflow.web.route import PAGE_SIZE_MAX, Call, Parameters
+from tiflow.web.jobs import find_jobs
+from tiflow.web.route import Call, Parameters
 
 JOBS_MAX, HITS_MAX = 6, 6
 _TASK = re.compile(r"([^/]+)(?:/(?:([^/]+)/)?([0-9]{1,9}))?")
@@ -38,7 +39,7 @@ class Hit(Struct, frozen=True):
 
 
 class Hits(Struct, frozen=True):
-    """A few of each kind. Jobs before the newest 1,000 are found only by their whole id."""
+    """A few of each kind. Jobs before the newest 5,000 may be found only by their whole id."""
 
     hits: list[Hit]
 
@@ -59,7 +60,7 @@ async def search(call: Call) -> Hits:
             if named[3] and job.groups:
                 (task,) = await call.ask(api.ListTasks(job.id, named[2] or job.groups[0].name, int(named[3]), 1))
                 exact.insert(0, Hit("task", f"{job.id}/{task.group}/{task.index}", task.state))
-    page = await find_jobs(call, JobFilter(q=text), 0, PAGE_SIZE_MAX)
+    page = await find_jobs(call, JobFilter(q=text), 0, HITS_MAX)
     unsorted = await call.ask(api.ListExecutors())
     executors = sorted(unsorted, key=lambda one: (one.name, one.incarnation))
     kinds = (

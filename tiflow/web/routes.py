@@ -30,7 +30,7 @@ def direct(method: str, path: str, summary: str, kind: Any, errors: tuple[int, .
     given = [
         (one.name, one.type) if one.default is NODEFAULT else (one.name, one.type, one.default)
         for one in fields(kind)
-        if one.name not in (*own, "waiter") and f"{{{one.name}}}" not in path
+        if one.name not in (*own, "waiter", "uid") and f"{{{one.name}}}" not in path
     ]
     parameters = defstruct(kind.__name__, given, bases=(Parameters,), frozen=True) if given else None
     answer, view = _VIEWS.get(api.reply_type(kind), (api.reply_type(kind), lambda reply: reply))

@@ -2,7 +2,19 @@
 
 import click
 
-from tiflow.cli.job import control, details, failures, logs, output, results, status, submission, task_list, timeline
+from tiflow.cli.job import (
+    control,
+    details,
+    failures,
+    listing,
+    logs,
+    output,
+    results,
+    status,
+    submission,
+    task_list,
+    timeline,
+)
 
 
 @click.group(
@@ -15,12 +27,15 @@ from tiflow.cli.job import control, details, failures, logs, output, results, st
         details.get,
         task_list.tasks,
         task_list.attempts,
+        listing.list_,
+        status.get,
+        status.tasks,
         failures.errors,
         timeline.timeline,
         status.explain,
         status.events,
         status.story,
-        status.wait,
+        control.wait,
         control.cancel,
         control.pause,
         control.resume,

@@ -1,90 +1,123 @@
-"""Commands that change the state of a job."""
+"""Commands that change the state of jobs, or wait for it."""
+
+import io
+import time
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
+from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, print_data
+from tiflow.cli.several import for_each
 from tiflow.cli.tasks import Task, TaskType
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import JobInfo
+
+CANCEL = Action("cancel", ("Created", "Running", "Pausing", "Paused"))
+PAUSE = Action("pause", ("Created", "Running"))
+RESUME = Action("resume", ("Pausing", "Paused"))
+RETRY = Action("retry", ("Failed", "Canceled"), default_states=("Failed",))
+DELETE = Action("delete", ("Finished", "Failed", "Canceled"))
+
+reason_option = click.option("--reason", default="", help="Text for the history of the jobs.")
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
-def cancel(job_id: str) -> None:
-    """Cancel a job. Running tasks get SIGTERM, and SIGKILL after their grace period.
+@selection_options
+@reason_option
+def cancel(reason: str, **options: Any) -> int:
+    """Cancel jobs. Running tasks get SIGTERM, and SIGKILL after their grace period.
 
     \b
-    Example: tiflow job cancel nightly
+    Examples:
+      tiflow job cancel nightly train-9 --reason "wrong input"
+      tiflow job cancel --all --project research --state paused
+      tiflow job list --search test- -q | tiflow job cancel -
     """
-    info = connect().cancel(job_id)
-    if not print_data(info):
-        echo(f"job {info.id} is {info.state}")
+    return select(CANCEL, **options).apply(lambda id, uid: connect().cancel(id, reason=reason, uid=uid), _state)
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
-def pause(job_id: str) -> None:
-    """Pause a job: start no new tasks. Running tasks finish.
+@selection_options
+@reason_option
+def pause(reason: str, **options: Any) -> int:
+    """Pause jobs: start no new tasks. Running tasks finish.
 
-    The job is Pausing while tasks run, then Paused. Its timeouts keep running. The job master and the workers of a
+    A job is Pausing while tasks run, then Paused. Its timeouts keep running. The job master and the workers of a
     long-running job are stopped, and continue from their checkpoints when the job is resumed.
 
     \b
-    Example: tiflow job pause nightly
+    Examples:
+      tiflow job pause nightly
+      tiflow job pause --all --label db=orders --reason "database maintenance"
     """
-    info = connect().pause(job_id)
-    if not print_data(info):
-        echo(f"job {info.id} is {info.state}")
+    return select(PAUSE, **options).apply(lambda id, uid: connect().pause(id, reason=reason, uid=uid), _state)
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
-def resume(job_id: str) -> None:
-    """Resume a paused job.
+@selection_options
+@reason_option
+def resume(reason: str, **options: Any) -> int:
+    """Resume paused jobs.
 
     \b
-    Example: tiflow job resume nightly
+    Examples:
+      tiflow job resume nightly
+      tiflow job resume --all --label db=orders
     """
-    info = connect().resume(job_id)
-    if info.state in ("Failed", "Canceled"):
-        remedy = "restart" if info.long_running else "retry"
-        raise FailedPrecondition(
-            f"job {info.id} is {info.state}, not paused; `tiflow job {remedy} {info.id}` continues it"
-        )
-    if not print_data(info):
-        echo(f"job {info.id} is {info.state}")
+
+    def change(id: str, uid: int) -> "JobInfo":
+        info = connect().resume(id, reason=reason, uid=uid)
+        if info.state in ("Failed", "Canceled"):
+            remedy = "restart" if info.long_running else "retry"
+            raise FailedPrecondition(f"job {id} is {info.state}, not paused; `tiflow job {remedy} {id}` continues it")
+        return info
+
+    return select(RESUME, **options).apply(change, _state)
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
+@selection_options
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option(
     "--task", "tasks", multiple=True, type=TaskType(), help="Only this task; may be repeated for one group."
 )
-@click.option("--wait", "waits", is_flag=True, help="Wait until the job has ended, like `tiflow job wait`.")
-def retry(job_id: str, group: str, tasks: tuple[Task, ...], waits: bool) -> int:
-    """Retry the failed tasks of a job that has ended.
+@click.option("--wait", "waits", is_flag=True, help="Wait until the jobs have ended, like `tiflow job wait`.")
+def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> int:
+    """Retry the failed tasks of jobs that have ended.
 
     Tasks that failed or were canceled run again as new attempts, and so do groups that were skipped because of them.
-    Tasks that succeeded keep their results.
+    Tasks that succeeded keep their results. --all selects canceled jobs only with --state canceled.
 
     \b
     Examples:
       tiflow job retry nightly
       tiflow job retry nightly --task convert/3 --task convert/7 --wait
+      tiflow job retry --all --since 2h
     """
     for task in tasks:
         group = task.of(group).group
-    client = connect()
-    info = client.retry(job_id, group=group, tasks=[task.index for task in tasks])
-    if waits:
-        info = client.wait(job_id)
-    if not print_data(info):
-        echo(verdict(info) if waits else f"job {info.id} is {info.state}")
-    return 1 if waits and info.state != "Finished" else 0
+    selection, retried = select(RETRY, **options), []
+
+    def change(id: str, uid: int) -> "JobInfo":
+        info = connect().retry(id, group=group, tasks=[task.index for task in tasks], uid=uid)
+        retried.append(id)
+        return info
+
+    if not waits:
+        return selection.apply(change, _state)
+    with redirect_stdout(io.StringIO()):  # only the final states are printed
+        code = selection.apply(change, _state)
+    wait_code = _wait(retried, None, selection.is_list) if retried or selection.is_list else 0
+    return code or wait_code
 
 
 @command()
@@ -107,13 +140,68 @@ def restart(job_id: str, member: str) -> None:
 
 
 @command()
-@click.argument("job_id", metavar="ID", type=JOB)
-def delete(job_id: str) -> None:
-    """Delete a finished job. Its id can be used again.
+@selection_options
+def delete(**options: Any) -> int:
+    """Delete jobs that have ended, with their results, logs and files. Their ids can be used again.
 
     \b
-    Example: tiflow job delete nightly
+    Examples:
+      tiflow job delete nightly
+      tiflow job delete --all --state finished --until 30d --dry-run
     """
-    connect().delete(job_id)
-    if not print_data({"id": job_id, "deleted": True}):
-        echo(f"deleted job {job_id}")
+    from tiflow.spec.views import DeletedJob
+
+    def change(id: str, uid: int) -> DeletedJob:
+        connect().delete(id, uid=uid)
+        return DeletedJob(id)
+
+    return select(DELETE, **options).apply(change, lambda job: f"deleted job {job.id}")
+
+
+@command()
+@click.argument("ids", metavar="ID...|-", nargs=-1, required=True, type=JOB)
+@click.option(
+    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time for all jobs. Default: unlimited."
+)
+def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
+    """Wait until jobs have ended. The exit code is 0 if all succeeded, 8 after a timeout, otherwise 1.
+
+    \b
+    Examples:
+      tiflow job wait nightly --timeout 60
+      tiflow job list --label batch=7 -q | tiflow job wait -
+    """
+    if not (found := read_ids(ids)):  # a script must not take this for a success
+        raise InvalidArgument("no ids on stdin; give at least one job to wait for")
+    for id in found[1:]:
+        connect().get(id)  # report a wrong id now, and not after the jobs before it
+    return _wait(found, timeout_s, ids == ("-",))
+
+
+class _TimedOut(TiflowError):
+    """Unlike after OutcomeUnknown, `for_each` continues with the other jobs."""
+
+    exit_code = OutcomeUnknown.exit_code
+
+
+def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
+    client, began_s, states = connect(), time.monotonic(), set()
+
+    def ended(id: str) -> "JobInfo":
+        try:
+            job = client.wait(id, timeout_s=timeout_s and max(0.0, began_s + timeout_s - time.monotonic()))
+        except OutcomeUnknown:
+            if not (job := client.get(id)).ended:
+                done = job.succeeded + job.failed + job.canceled + job.skipped
+                raise _TimedOut(
+                    f"job {id} is still {job.state} after {timeout_s:g} s ({done} of {job.total} tasks have ended)"
+                ) from None
+        states.add(job.state)
+        return job
+
+    code = for_each(ids, ended, lambda job: echo(verdict(job)), as_list=as_list)
+    return code or int(not states <= {"Finished"})
+
+
+def _state(job: "JobInfo") -> str:
+    return f"job {job.id} is {job.state}"

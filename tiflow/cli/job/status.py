@@ -4,46 +4,9 @@ import click
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
-from tiflow.cli.job.text import took, verdict
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, local_time, print_data, print_table, when
+from tiflow.cli.output import echo, local_time, print_data, print_table
 from tiflow.cli.tasks import Task, TaskType
-
-
-@command(name="list", reads=True)
-@click.option("--state", default="", help="Only jobs in this state, for example Running or Failed.")
-@click.option("--limit", default=100, type=click.IntRange(1, 1000), help="Maximum number of jobs. Default: 100.")
-@click.option("--before", default=0, metavar="UID", help="Only jobs older than this uid, for the next page.")
-def list_(state: str, limit: int, before: int) -> None:
-    """List jobs, newest first, including archived ones.
-
-    \b
-    Example: tiflow job list --state Running
-    """
-    jobs = connect().list(limit=limit, state=state, before_uid=before)
-    if jobs.warning:
-        echo(jobs.warning, err=True)
-    if print_data(tuple(jobs)):
-        return
-    print_table(
-        ("ID", "STATE", "TYPE", "TASKS", "OK", "FAILED", "RUNNING", "SUBMITTED", "TOOK"),
-        [
-            (
-                one.id,
-                one.state,
-                one.type,
-                one.total,
-                one.succeeded,
-                one.failed,
-                one.running,
-                when(one.submitted_at_ms),
-                took(one),
-            )
-            for one in jobs
-        ],
-    )
-    if jobs.next:
-        echo(f"for older jobs: --before {jobs.next}", err=True)
 
 
 @command(reads=True)
@@ -127,20 +90,3 @@ def story(job_id: str, task: Task | None) -> None:
     print_table(("TIME", "REVISION", "TASK", "ATTEMPT", "STEP", "EXECUTOR", "REASON"), rows)
     if found.omitted:
         echo(f"{found.omitted} older steps were dropped", err=True)
-
-
-@command()
-@click.argument("job_id", metavar="ID", type=JOB)
-@click.option(
-    "--timeout", "timeout_s", type=float, metavar="SECONDS", help="Maximum time to wait. Default: unlimited."
-)
-def wait(job_id: str, timeout_s: float | None) -> int:
-    """Wait until a job has ended. The exit code is 0 if all tasks succeeded, 8 after a timeout, otherwise 1.
-
-    \b
-    Example: tiflow job wait nightly --timeout 60
-    """
-    info = connect().wait(job_id, timeout_s=timeout_s)
-    if not print_data(info):
-        echo(verdict(info))
-    return 0 if info.state == "Finished" else 1

@@ -1,0 +1,110 @@
+"""The options that filter jobs."""
+
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import click
+
+from tiflow.cli.connection import connect
+from tiflow.cli.names import PROJECT, SCHEDULE
+from tiflow.cli.options import given
+from tiflow.errors import InvalidArgument
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+ALL_PROJECTS = "*"
+AGE_MS_MAX = 3_650 * 86_400_000
+
+
+def _not_empty(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not value.strip():  # an unset variable in a script must not match all jobs
+        raise click.BadParameter("is empty")
+    return value
+
+
+def _split(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    parts = tuple(part.strip() for value in values for part in value.split(","))
+    if "" in parts:
+        raise click.BadParameter("has an empty value")
+    return parts
+
+
+_LIST: dict[str, Any] = {"multiple": True, "callback": _split}
+_OPTIONS = (
+    click.option("--state", metavar="STATE,...", help="Only jobs in these states, such as running,failed.", **_LIST),
+    click.option(
+        "--project",
+        type=PROJECT,
+        metavar="NAME,...",
+        help="Only jobs of these projects; '*': all. Default: that of the context, or all.",
+        **_LIST,
+    ),
+    click.option("--type", metavar="TYPE,...", help="Only jobs of these types, such as command or python.", **_LIST),
+    click.option("--label", multiple=True, metavar="KEY=VALUE", help="Only jobs with this label; may be repeated."),
+    click.option(
+        "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
+    ),
+    click.option("--search", metavar="TEXT", callback=_not_empty, help="Only jobs whose id contains this text."),
+    click.option(
+        "--since", metavar="TIME", callback=_not_empty, help="Only jobs submitted after: 2h (ago), 2026-11-25T02:30."
+    ),
+    click.option("--until", metavar="TIME", callback=_not_empty, help="Only jobs submitted before this time."),
+)
+
+
+def filter_options(function: F) -> F:
+    """Add the options whose values `list_arguments` takes."""
+    for option in reversed(_OPTIONS):
+        function = option(function)
+    return function
+
+
+def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Client.list` for the values of the options. Raises InvalidArgument."""
+    from tiflow.spec.job_filter import parse_states
+    from tiflow.values import parse_pairs
+
+    labels = parse_pairs(filters["label"], "--label", "team=search")
+    if len(labels) < len(set(filters["label"])):
+        raise InvalidArgument("--label: has two values for one key, and no job has both; use one")
+    return {
+        "state": parse_states(filters["state"], "--state"),
+        "project": () if ALL_PROJECTS in filters["project"] else filters["project"] or default_project(filters),
+        "type": filters["type"],
+        "labels": labels,
+        "schedule": filters["schedule"] or "",
+        "search": filters["search"] or "",
+        "submitted_after_ms": _time_ms(filters["since"], "--since"),
+        "submitted_before_ms": _time_ms(filters["until"], "--until"),
+    }
+
+
+def default_project(filters: dict[str, Any]) -> str:
+    """Return the project of the context if it limits the jobs, otherwise ""."""
+    return "" if filters["project"] else getattr(connect(), "project", "")
+
+
+def scope(filters: dict[str, Any]) -> str:
+    """Return the words that tell a person that the context hides jobs."""
+    project = default_project(filters)
+    return f" in project {project} (--project '*': all projects)" if project else ""
+
+
+def _time_ms(text: str | None, key: str) -> int:
+    from tiflow.values import parse_duration_ms, show
+
+    if text is None:
+        return 0
+    try:
+        if "-" not in text:
+            return int(time.time() * 1_000) - parse_duration_ms(text, key, 0, AGE_MS_MAX)
+        at = datetime.fromisoformat(text)
+        at = at.replace(tzinfo=UTC) if given().utc and at.tzinfo is None else at
+        return max(1, int(at.timestamp() * 1_000))  # 0 would mean no limit
+    except (InvalidArgument, ValueError, OverflowError):
+        raise InvalidArgument(
+            f"{key} = {show(text)}: must be an age such as 30m or 7d (at most 3650d), or a time such as "
+            "2026-11-25T02:30"
+        ) from None

@@ -1,0 +1,118 @@
+"""`tiflow job list`."""
+
+import re
+import sys
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from tiflow.cli.command import command
+from tiflow.cli.connection import connect
+from tiflow.cli.job.filters import filter_options, list_arguments, scope
+from tiflow.cli.job.text import took
+from tiflow.cli.output import echo, is_wide, note, print_data, print_table, when
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import JobInfo
+
+SORTED_MAX, REASON_CHARS = 1_000, 32
+ORDERS: dict[str, Callable[["JobInfo"], Any]] = {
+    "submitted": lambda job: -job.uid,
+    "ended": lambda job: -(job.ended_at_ms or 0),
+    "took": lambda job: job.submitted_at_ms - job.ended_at_ms if job.ended_at_ms else 1,
+    "failed": lambda job: -job.failed,
+    "running": lambda job: -job.running,
+    "tasks": lambda job: -job.total,
+    "id": lambda job: job.id,
+    "state": lambda job: job.state,
+    "project": lambda job: job.project,
+}
+#: short forms of the sentences of `sched.explain`; the first one that matches is used
+_REASONS = (
+    (r"needs ([^;]+): 0 of \d+ executors have it", r"an executor with \1"),
+    (r"no executor is alive", "an executor"),
+    (r"have no free slot", "a free slot"),
+    (r"have no ([^;]+) free", r"free \1"),
+    (r"reached its quota of (\d+) slots", r"project quota (\1 slots)"),
+    (r"the next retry is due", "the next retry"),
+    (r"about to be placed", "placement"),
+    (r"tasks wait: (.+)", r"\1"),
+)
+
+
+@command(name="list", reads=True)
+@filter_options
+@click.option("--sort", type=click.Choice(list(ORDERS)), metavar="KEY", help=f"{', '.join(ORDERS)}.")
+@click.option("--reverse", is_flag=True, help="Reverse the order.")
+@click.option("--limit", default=100, type=click.IntRange(0), metavar="N", help="Jobs to show. Default: 100; 0: all.")
+@click.option("--before", default=0, type=click.IntRange(0, 1 << 53), metavar="UID", help="Start of the next page.")
+def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
+    """List jobs, newest first, including archived ones.
+
+    PROGRESS counts the tasks that succeeded. --sort puts the latest time or the highest number first. It sorts the
+    newest 1,000 jobs that match, and warns if there are more; with --limit 0 it sorts all.
+
+    \b
+    Examples:
+      tiflow job list --state failed --since 12h
+      tiflow job list --search nightly --sort took --limit 5
+      tiflow job list --label team=search -o wide
+    """
+    limit, sorts = limit or sys.maxsize, sort not in (None, "submitted") or reverse
+    found = connect().list(
+        limit=max(limit, SORTED_MAX) if sorts else limit, before_uid=before, **list_arguments(filters)
+    )
+    jobs = tuple(sorted(found, key=ORDERS[sort or "submitted"], reverse=reverse)[:limit])
+    if not print_data(jobs):
+        print_jobs(jobs)
+        if not jobs:
+            note(f"no jobs{' match' if any(filters.values()) else ''}{scope(filters)}")
+        elif scope(filters):
+            note(f"only jobs{scope(filters)}")
+    if found.warning:
+        echo(found.warning, err=True)
+    if found.next and sorts:
+        echo(f"only the newest {len(found):,} jobs were sorted; add a filter, or --limit 0 for all", err=True)
+    elif found.next:
+        echo(f"for older jobs: --before {found.next}, or --limit 0 for all", err=True)
+    elif len(found) > len(jobs):
+        note(f"{len(jobs):,} of {len(found):,} jobs; --limit 0 shows all")
+
+
+def print_jobs(jobs: Iterable["JobInfo"], *, with_project: bool = False) -> None:
+    columns: dict[str, Callable[[JobInfo], object]] = {
+        "ID": lambda job: job.id,
+        "UID": lambda job: job.uid,
+        "PROJECT": lambda job: job.project or "-",
+        "TYPE": lambda job: job.type,
+        "STATE": lambda job: job.state,
+        "PROGRESS": _progress,
+        "FAILED": lambda job: job.failed,
+        "RUNNING": lambda job: job.running,
+        "SUBMITTED": lambda job: when(job.submitted_at_ms),
+        "STARTED": lambda job: when(job.started_at_ms),
+        "ENDED": lambda job: when(job.ended_at_ms),
+        "TOOK": took,
+        "LABELS": lambda job: ",".join(map("=".join, job.labels.items())) or "-",
+        "WAITS FOR": _waits_for,
+    }
+    wide = {"UID", "TYPE", "STARTED", "ENDED", "LABELS"} | (set() if with_project else {"PROJECT"})
+    print_table(list(columns), ([cell(job) for cell in columns.values()] for job in jobs), wide)
+
+
+def _progress(job: "JobInfo") -> str:
+    if job.long_running or not job.total:  # workers come and go, so their number says nothing
+        return "   -"
+    return f"{100 * job.succeeded // job.total:3}% {job.succeeded}/{job.total}"
+
+
+def _waits_for(job: "JobInfo") -> str:
+    if not job.waiting:  # one request explains only some jobs
+        return "unknown" if job.state == "Created" and job.total else "-"
+    reason = job.waiting[0]
+    if is_wide():
+        return reason
+    matches = (found.expand(short) for pattern, short in _REASONS if (found := re.search(pattern, reason)))
+    reason = next(matches, reason)
+    return reason if len(reason) <= REASON_CHARS else f"{reason[: REASON_CHARS - 1]}…"

@@ -1,0 +1,143 @@
+"""Selects the jobs that a command changes: by their ids, or by filters and a confirmation."""
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from tiflow.cli.connection import connect
+from tiflow.cli.job.filters import F, filter_options, list_arguments, scope
+from tiflow.cli.job.listing import print_jobs
+from tiflow.cli.names import JOB
+from tiflow.cli.options import dry_run_option
+from tiflow.cli.output import echo, note, print_data
+from tiflow.cli.several import for_each
+from tiflow.errors import InvalidArgument, Unavailable
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import JobInfo
+
+SHOWN_MAX = 20
+TYPED_ABOVE = 100  #: if more tasks are running, their number must be typed
+
+
+class Action(NamedTuple):
+    verb: str
+    states: tuple[str, ...]  #: of the jobs that it changes
+    default_states: tuple[str, ...] = ()  #: for --all without --state; (): `states`
+
+
+class Selection(NamedTuple):
+    """The jobs to change."""
+
+    uids: dict[str, int]  #: by id; 0: whichever job has the id
+    is_list: bool  #: whether data is printed as a list
+
+    def apply(self, change: Callable[[str, int], Any], text: Callable[[Any], str]) -> int:
+        """Call `change` with each id and uid, and print what it returns. Return the exit code."""
+        return for_each(
+            self.uids, lambda id: change(id, self.uids[id]), lambda value: echo(text(value)), as_list=self.is_list
+        )
+
+
+def selection_options(function: F) -> F:
+    """Add the arguments and options whose values `select` takes."""
+    for option in (
+        dry_run_option,
+        click.option("-y", "--yes", is_flag=True, help="Do not ask. --all needs it without a terminal."),
+        filter_options,
+        click.option("--all", "by_filter", is_flag=True, help="All jobs that match the filters, after a question."),
+        click.argument("ids", metavar="[ID...|-]", nargs=-1, type=JOB),
+    ):
+        function = option(function)
+    return function
+
+
+def select(
+    action: Action, ids: tuple[str, ...], by_filter: bool, yes: bool, dry_run: bool, **filters: Any
+) -> Selection:
+    """Return the jobs to change. A dry run prints them, and ends the command."""
+    named = [f"--{name}" for name, value in filters.items() if value]
+    if named and not by_filter:
+        raise click.UsageError(f"{named[0]}: needs --all, and no ids")
+    if bool(ids) == by_filter:
+        raise click.UsageError("give either the ids of jobs, or --all with filters")
+    if ids:
+        selection = Selection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
+        if not selection.uids:
+            note(f"no ids on stdin; nothing to {action.verb}")
+        if dry_run:
+            code = selection.apply(lambda id, _: connect().get(id), lambda job: _prediction(action, job))
+            raise click.exceptions.Exit(code)
+        return selection
+    if yes and not (named or dry_run):
+        raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")
+    if not (yes or dry_run or (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())):
+        raise click.UsageError("--all: cannot ask without a terminal; check with --dry-run, then add --yes")
+    jobs = _find(action, filters)
+    if not jobs:
+        note(f"no jobs to {action.verb}{scope(filters)}")
+    if dry_run:
+        if not print_data(jobs) and jobs:
+            print_jobs(jobs, with_project=True)
+            echo(f"would {action.verb} {_extent(jobs)}")
+        raise click.exceptions.Exit
+    if jobs and not yes:
+        _confirm(action, jobs)
+    return Selection({job.id: job.uid for job in jobs}, True)
+
+
+def read_ids(arguments: Sequence[str]) -> list[str]:
+    """Return the ids, with the lines of stdin in place of `-`. Raises InvalidArgument."""
+    ids: list[str] = []
+    for argument in arguments:
+        ids += filter(None, map(str.strip, sys.stdin or ())) if argument == "-" else [argument]
+    for id in ids:
+        if id.split() != [id]:
+            raise InvalidArgument(
+                f"id = {id[:40]!r}: is not a job id; give one per argument or line, as in `tiflow job list -q`"
+            )
+    return ids
+
+
+def _find(action: Action, filters: dict[str, Any]) -> tuple["JobInfo", ...]:
+    wanted = list_arguments(filters)
+    for state in wanted["state"]:
+        if state not in action.states:
+            raise InvalidArgument(f"--state {state}: cannot {action.verb} such jobs; use {', '.join(action.states)}")
+    wanted["state"] = wanted["state"] or action.default_states or action.states
+    jobs = connect().list(limit=sys.maxsize, **wanted)
+    if jobs.warning:
+        raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or give ids")
+    newest: dict[str, JobInfo] = {}
+    for job in jobs:  # an archive may have older jobs with the same id
+        newest.setdefault(job.id, job)
+    return tuple(newest.values())
+
+
+def _confirm(action: Action, jobs: Sequence["JobInfo"]) -> None:
+    with redirect_stdout(sys.stderr):  # stdout may be a file
+        print_jobs(jobs[:SHOWN_MAX], with_project=True)
+    if len(jobs) > SHOWN_MAX:
+        echo(f"… and {len(jobs) - SHOWN_MAX:,} more; --dry-run lists all", err=True)
+    running = sum(job.running for job in jobs)
+    hint, answers = "[y/N]", ("y", "yes")
+    if running > TYPED_ABOVE:
+        hint, answers = f"Type {running} to confirm:", (str(running), f"{running:,}")
+    print(f"{action.verb.capitalize()} {_extent(jobs)}? {hint} ", end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in answers:
+        raise click.ClickException("not confirmed; nothing has changed")
+
+
+def _extent(jobs: Sequence["JobInfo"]) -> str:
+    tasks, running = sum(job.total for job in jobs), sum(job.running for job in jobs)
+    text = f"{len(jobs):,} job{'s' * (len(jobs) != 1)} with {tasks:,} task{'s' * (tasks != 1)}"
+    return text if all(job.ended for job in jobs) else f"{text}, {running:,} running"
+
+
+def _prediction(action: Action, job: "JobInfo") -> str:
+    starts_members = action.verb == "retry" and job.long_running and not job.ended
+    changes = job.state in action.states or starts_members
+    return f"would {'' if changes else 'not '}{action.verb} job {job.id}, which is {job.state}"

@@ -1,0 +1,48 @@
+"""Lists of jobs."""
+
+from collections.abc import Iterable
+from typing import Self
+
+from tiflow.errors import InvalidArgument
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.spec.job_filter import JobFilter
+from tiflow.spec.views import JobInfo, JobPage
+
+LIST_MAX = 1_000
+
+
+class JobList(tuple[JobInfo, ...]):
+    """A page of jobs, as a tuple of `JobInfo`."""
+
+    next: int = 0  #: `before_uid` for the next page; 0 on the last page
+    warning: str = ""  #: why archived jobs are missing; "" if none are
+
+    @classmethod
+    def of(cls, page: JobPage) -> Self:
+        """Create a list from the answer of a master."""
+        listed = cls(page.jobs)
+        listed.next, listed.warning = page.next, page.warning
+        return listed
+
+
+def find_jobs(masters: MasterChannel, wanted: JobFilter, limit: int, before_uid: int) -> JobList:
+    """Return the newest `limit` jobs that match. One request searches only a part of the jobs."""
+    jobs: list[JobInfo] = []
+    warning = ""
+    while True:
+        try:
+            page = masters.call(api.list_jobs(wanted, limit - len(jobs), before_uid))
+        except InvalidArgument as error:
+            if not api.is_unknown_field(error):
+                raise
+            page = wanted.apply(masters.call(api.ListJobs(LIST_MAX, "", before_uid)), limit - len(jobs))
+        jobs += page.jobs
+        before_uid, warning = page.next, warning or page.warning
+        if not before_uid or len(jobs) >= limit:
+            return JobList.of(JobPage(tuple(jobs), before_uid, warning))
+
+
+def several(value: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the values of an argument that takes one string or several; none for ""."""
+    return tuple(value) if not isinstance(value, str) else (value,) if value else ()

@@ -1,0 +1,78 @@
+"""The filters for lists of jobs, which the REST API, the client and the command line share."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Literal, TypeAlias, get_args
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.views import JobPage
+
+State: TypeAlias = Literal["Created", "Running", "Pausing", "Paused", "Canceling", "Canceled", "Finished", "Failed"]
+STATES: tuple[State, ...] = get_args(State)
+
+_Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
+_Texts: TypeAlias = Annotated[tuple[_Text, ...], Meta(max_length=100)]
+_AtMs: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 53)]
+#: takes the id, the type, the project, the labels and the submission time of a job
+Matcher: TypeAlias = Callable[[str, str, str, Mapping[str, str], int], bool]
+
+
+class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A job must match all fields that are set, and any of their states, types and projects."""
+
+    state: Annotated[tuple[State, ...], Meta(max_length=100)] = ()
+    type: _Texts = ()
+    project: _Texts = ()
+    label: Annotated[_Texts, Meta(description="`key=value`; all must match")] = ()
+    schedule: Annotated[_Text, Meta(description="only jobs with the id of a run of this schedule")] = ""
+    q: Annotated[_Text, Meta(description="a part of the id")] = ""
+    submitted_after_ms: _AtMs = 0
+    submitted_before_ms: _AtMs = 0
+
+    @property
+    def has_only_states(self) -> bool:
+        return self == JobFilter(state=self.state)
+
+    def labels(self) -> dict[str, str]:
+        """Raises InvalidArgument."""
+        from tiflow.spec.parse import parse_labels
+
+        return parse_labels(self.label, "label")
+
+    def matcher(self) -> Matcher:
+        """Return a test for all fields except `state`. It takes no `JobInfo`, which is expensive to create.
+        Raises InvalidArgument."""
+        from tiflow.spec.cron import schedule_of  # slow to import
+
+        types, projects, wanted_labels = set(self.type), set(self.project), self.labels().items()
+        before_ms = self.submitted_before_ms or float("inf")
+        return lambda id, type, project, labels, submitted_at_ms: (
+            self.q in id
+            and (not types or type in types)
+            and (not projects or project in projects)
+            and wanted_labels <= labels.items()
+            and (not self.schedule or (id.startswith(self.schedule) and schedule_of(id) == self.schedule))
+            and (self.submitted_after_ms or -1) < submitted_at_ms < before_ms
+        )
+
+    def apply(self, page: JobPage, limit: int) -> JobPage:
+        """Return the first `limit` matches in the page of a master that is too old to filter."""
+        matches = self.matcher()
+        jobs = tuple(
+            job
+            for job in page.jobs
+            if job.state in (self.state or STATES)
+            and matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms)
+        )
+        return replace(page, jobs=jobs[:limit], next=jobs[limit - 1].uid if len(jobs) > limit else page.next)
+
+
+def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:
+    """Parse the names of states, in any case. Raises InvalidArgument."""
+    known = {state.lower(): state for state in STATES}
+    try:
+        return tuple(dict.fromkeys(known[name.lower()] for name in names))
+    except KeyError as error:
+        raise InvalidArgument(f"{key} {error.args[0][:40]!r}: must be one of {', '.join(STATES)}") from None
