@@ -6,12 +6,14 @@ import pty
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
 import tiflow
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
+from tiflow.cli.main import main
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
 
@@ -169,3 +171,16 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
     assert b"Pause 3 jobs with 3 tasks, 0 running?" in shown
     assert (cli.returncode, changed.split()) == (3, [b"ask-2", b"ask-0"])
     assert [job.id for job in client.list(search="ask-", state="Created")] == ["ask-3", "ask-1"]
+
+
+def test_the_project_of_the_context_limits_the_jobs(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    client = cluster.client()
+    client.project = "red"
+    monkeypatch.setattr("tiflow.cli.connection._new_client", lambda *_: nullcontext(client))
+
+    for projects, ids in ([], ["new-red"]), (["--project", "*"], ["new-label", "new-red"]):
+        for command in ["list"], ["cancel", "--all", "--dry-run"]:
+            assert main(["job", *command, "--search", "new-", "-q", *projects]) == 0
+            assert capsys.readouterr().out.split() == ids

@@ -83,7 +83,7 @@ def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
 
 def default_project(filters: dict[str, Any]) -> str:
     """Return the project of the context if it limits the jobs, otherwise ""."""
-    return "" if filters["project"] else getattr(connect(), "project", "")
+    return "" if filters["project"] else connect().project
 
 
 def scope(filters: dict[str, Any]) -> str:

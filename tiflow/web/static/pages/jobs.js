@@ -132,7 +132,7 @@ function List({ query, list }) {
 
 export default function Jobs({ query }) {
   const answer = useJobs(query);
-  const state = STATES.get(query.state)?.[0];
+  const state = STATES.get(query.state)?.join(",");
   return html`<${Heading} title="Jobs" command="tiflow job list${state ? ` --state ${state}` : ""}" />
     <${Filters} query=${query} list=${answer.data} />
     ${loaded(answer, (list) => {
