@@ -136,6 +136,7 @@ def use_schedule(ask: Ask) -> None:
     ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", 1, token()[0]))
     run = ask(api.TriggerSchedule("s", *token())).id
     ask(api.ListSchedules())
+    ask(api.UpdateSchedule("s", token()[0], keep=2))
     for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
         ask(kind("s"))
     ask(api.CancelJob(run))
