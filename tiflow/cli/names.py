@@ -44,7 +44,7 @@ def _existing(kind: str, start: str) -> Iterable[tuple[str, str]]:
     client = connect(TIMEOUT_S)
     match kind:
         case "job":
-            return ((one.id, one.state) for one in client.list())
+            return ((one.id, one.state) for one in client.list(search=start))
         case "schedule":
             return ((one.name, "paused" if one.paused else "active") for one in client.schedules.list())
         case "project":
