@@ -4,6 +4,8 @@ import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib import import_module
+from typing import Any
 
 
 @contextmanager
@@ -20,3 +22,16 @@ def importing() -> Iterator[None]:
             gc.freeze()
         if enabled:
             gc.enable()
+
+
+class Deferred:
+    """A module that is imported when one of its names is first used. Unlike `importlib.util.LazyLoader` of Python
+    3.11, this is thread-safe. Type checkers need the real import under `if TYPE_CHECKING`."""
+
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # tools that inspect all globals
+            raise AttributeError(name)
+        return getattr(import_module(self._module), name)

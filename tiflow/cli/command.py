@@ -2,11 +2,13 @@
 
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import click
 
 from tiflow.cli.options import CONNECTION, OUTPUT, WATCH, given
+from tiflow.startup import importing
 
 
 class Command(click.Command):
@@ -42,6 +44,34 @@ class Group(click.Group):
     """A group of `Command`s."""
 
     command_class = Command
+
+
+class LazyGroup(click.Group):
+    """A group that imports a command when it is used. `paths`: MODULE:NAME of each command, in the order of the
+    help."""
+
+    def __init__(self, *args: Any, paths: dict[str, str], **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self._paths = paths
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self._paths)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self._paths:
+            return None
+        module, _, name = self._paths[cmd_name].partition(":")
+        with importing():
+            found: click.Command = getattr(import_module(module), name)
+        return found
+
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        if args[0] not in self._paths and not (ctx.resilient_parsing or args[0].startswith("-")):
+            from difflib import get_close_matches
+
+            similar = " or ".join(get_close_matches(args[0], self._paths, 2))
+            ctx.fail(f"No such command {args[0]!r}" + (f" (did you mean {similar}?)" if similar else ""))
+        return super().resolve_command(ctx, args)
 
 
 class CommandGroup(Group, Command):

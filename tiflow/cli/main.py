@@ -8,13 +8,12 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from tiflow import __version__
-from tiflow.cli.command import CommandGroup
+from tiflow.cli.command import CommandGroup, LazyGroup
 from tiflow.cli.output import echo, print_error
 from tiflow.errors import TiflowError
 
@@ -45,18 +44,8 @@ COMMANDS = {
 INTERRUPTED, BROKEN_PIPE, BUG = 130, 1, 70
 
 
-class LazyGroup(CommandGroup):
-    """A group that imports a command when it is used."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(COMMANDS)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in COMMANDS:
-            return None
-        module, _, name = COMMANDS[cmd_name][0].partition(":")
-        command: click.Command = getattr(import_module(module), name)
-        return command
+class Root(LazyGroup, CommandGroup):
+    """Lists its commands without importing them."""
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list["CompletionItem"]:
         from click.shell_completion import CompletionItem
@@ -71,7 +60,11 @@ class LazyGroup(CommandGroup):
             formatter.write_dl([(name, help) for name, (_, help) in COMMANDS.items()])
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.group(
+    cls=Root,
+    paths={name: path for name, (path, _) in COMMANDS.items()},
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+)
 @click.version_option(__version__, message="%(version)s")
 def cli() -> None:
     """tiflow: a highly available distributed task scheduler.

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from msgspec.structs import replace
 
@@ -28,11 +28,9 @@ from tiflow.client.options import (
     job_spec,
     outputs,
 )
-from tiflow.client.pool import PoolExecutor
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
 from tiflow.client.secrets import Secrets
-from tiflow.client.submission import check, check_imported, current_directory, python_work, unpacking, usable_slots
 from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
 from tiflow.clock import SystemClock
@@ -45,13 +43,22 @@ from tiflow.rpc.tls import Tls
 from tiflow.security.principal import UNVERIFIED
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
-from tiflow.spec.job_file import command
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
-from tiflow.spec.python import reducers
 from tiflow.spec.sources import with_items
 from tiflow.spec.views import JobInfo
+from tiflow.startup import Deferred
 from tiflow.values import parse_addresses
+
+if TYPE_CHECKING:
+    from tiflow.client import submission
+    from tiflow.client.pool import PoolExecutor
+    from tiflow.spec import job_file
+    from tiflow.spec.python import reducers
+else:  # most commands do not need them
+    submission = Deferred("tiflow.client.submission")
+    job_file = Deferred("tiflow.spec.job_file")
+    reducers = Deferred("tiflow.spec.python.reducers")
 
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
 
@@ -191,7 +198,7 @@ class Client(JobMethods):
             ResourceExhausted: A quota of the project is reached.
             NotFound, FailedPrecondition: `from_job` does not exist, has not ended, or has another type.
         """
-        check_imported()
+        submission.check_imported()
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
@@ -202,7 +209,7 @@ class Client(JobMethods):
         return self._submit(spec, from_job)
 
     def _submit(self, spec: JobSpec, from_job: str) -> JobHandle:
-        check(spec)
+        submission.check(spec)
         with ids.submission_token() as token:
             if from_job:
                 job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
@@ -222,7 +229,7 @@ class Client(JobMethods):
         check_type("spec", spec, JobSpec)
         spec = with_items(in_project(spec, project, self.project))
         spec = replace(spec, id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
-        check(spec)
+        submission.check(spec)
         return self._masters.call(api.CheckJob(spec))
 
     def clone(self, id: str, *, new_id: str = "") -> JobHandle:
@@ -298,7 +305,9 @@ class Client(JobMethods):
     ) -> Generator[T, None, None]:
         if not callable(function):
             raise InvalidArgument(f"function = {function!r:.80}: must be a function; run_python also accepts a name")
-        job = self.run_python(unpacking(function), map(list, rows), **options)  # tuples would have to be pickled
+        job = self.run_python(
+            submission.unpacking(function), map(list, rows), **options
+        )  # tuples would have to be pickled
         return (result.value for result in job.results())
 
     def run_python(
@@ -341,7 +350,7 @@ class Client(JobMethods):
         if isinstance(path, str | os.PathLike):
             path = [path]
         paths = None if path is None else [os.path.abspath(entry) for entry in path]
-        work, blocks = python_work(function, items, paths)
+        work, blocks = submission.python_work(function, items, paths)
         return self._run_tasks(work, items_count(blocks), blocks, given)
 
     def run_command(
@@ -393,14 +402,16 @@ class Client(JobMethods):
             raise InvalidArgument(f"count = {count}: conflicts with items; remove one of them")
         blocks = () if items is None else items_encode(items)
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
-        work = command(argv, env or {}, os.fspath(cwd), result, current_directory())
+        work = job_file.command(argv, env or {}, os.fspath(cwd), result, submission.current_directory())
         return self._run_tasks(work, tasks, blocks, given)
 
     def _run_tasks(self, work: Work, count: int, items: tuple[bytes, ...], options: dict[str, Any]) -> JobHandle:
         name = options.get("name", "main")
-        group = group_spec(name, work, options, count=count, items=items, **outputs(options, current_directory()))
+        group = group_spec(
+            name, work, options, count=count, items=items, **outputs(options, submission.current_directory())
+        )
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
-            self._has_same_python = usable_slots(self._masters, group.selectors) > 0
+            self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
         fast = is_fast(options)
         job = self.submit(job_spec((group,), options), project=options.get("project", ""))
         return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
@@ -441,7 +452,7 @@ class Client(JobMethods):
         group = replace(group, selectors=(*group.selectors, advertised(type)))
         return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))
 
-    def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
+    def executor(self, **options: Unpack[PoolOptions]) -> "PoolExecutor":
         """Return a `concurrent.futures.Executor` that runs its calls on the cluster.
 
         Example::
@@ -459,6 +470,8 @@ class Client(JobMethods):
         """
         if self.project and options.get("project") is None:
             options["project"] = self.project
+        from tiflow.client.pool import PoolExecutor
+
         return PoolExecutor(self._masters, self._executors, ids.new_id(self._rng, self._clock.now_ms()), **options)
 
     def job(self, id: str) -> JobHandle:

@@ -4,6 +4,8 @@ If a result is lost, its task runs again or the job fails, depending on `on_lost
 looks at an ended job changes nothing, and gets an error.
 """
 
+from __future__ import annotations
+
 import hashlib
 import logging
 import threading
@@ -11,18 +13,23 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from tiflow import shared_store
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
 from tiflow.rpc.executors import DamagedResult, ExecutorChannels
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
+from tiflow.startup import Deferred
 from tiflow.terminal import escape
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +55,7 @@ class Kept:
     url: str = ""  #: chosen by the task, so it is only compared and never opened
 
     @classmethod
-    def of(cls, row: Ended, index: int, kept: KeptResult) -> "Kept":
+    def of(cls, row: Ended, index: int, kept: KeptResult) -> Kept:
         """Combine a row with the entry `kept` that it contains for a task."""
         return cls(
             row=row.row,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict, replace
 
@@ -21,17 +21,14 @@ from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import check_type
 from tiflow.client.progress import follow
 from tiflow.client.results import Collector, Result
-from tiflow.client.submission import check
 from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
 from tiflow.rpc import api
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
 from tiflow.spec.job_filter import JobFilter, parse_states
 from tiflow.spec.model import JobSpec
 from tiflow.spec.parse import master_work
-from tiflow.spec.python import calls
 from tiflow.spec.python.encoding import decode_plain
 from tiflow.spec.update import master_of
 from tiflow.spec.views import (
@@ -45,6 +42,16 @@ from tiflow.spec.views import (
     MemberReply,
     TaskInfo,
 )
+from tiflow.startup import Deferred
+
+if TYPE_CHECKING:
+    from tiflow.client import submission
+    from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.spec.python import calls
+else:  # most commands do not need them
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
+    submission = Deferred("tiflow.client.submission")
+    calls = Deferred("tiflow.spec.python.calls")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
@@ -250,7 +257,7 @@ class JobMethods(ClusterMethods):
         if not isinstance(new, JobSpec):
             raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
         spec = replace(new, id=id)
-        check(spec)
+        submission.check(spec)
         return self._masters.call(api.UpdateJob(spec))
 
     def delete(self, id: str, *, uid: int = 0) -> None:

@@ -10,14 +10,17 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
 from tiflow.rpc.executor_routes import Canceled
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.views import TaskInfo
+from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
     from tiflow.client.jobs import JobMethods
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 POLL_S = 0.5
 

@@ -10,16 +10,19 @@ from msgspec import structs
 
 from tiflow import ids
 from tiflow.client.options import check_type, in_project
-from tiflow.client.submission import check
 from tiflow.clock import Clock
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.model import JobSpec
 from tiflow.spec.views import ScheduleInfo
+from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
+    from tiflow.client import submission
     from tiflow.client.handle import JobHandle
+else:  # most commands do not need it
+    submission = Deferred("tiflow.client.submission")
 
 
 class Schedules:
@@ -86,7 +89,7 @@ class Schedules:
             AlreadyExists: Another schedule has the same name, and `replace` is not set.
         """
         check_type("name", name, str)
-        check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
+        submission.check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
         request = api.CreateSchedule(
             name=name,
             spec=in_project(spec, project, self._project),
@@ -130,7 +133,7 @@ class Schedules:
         """
         check_type("name", name, str)
         if spec is not None:
-            check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
+            submission.check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
         token = ids.new_uid(self._rng)
         return self._masters.call(
             api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)

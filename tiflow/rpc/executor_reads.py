@@ -4,26 +4,33 @@ An address may lead to another process than expected, even to an executor of ano
 same uid. So each call names its executor, and others refuse it.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.views import ExecutorInfo, TaskInfo
+from tiflow.startup import Deferred
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 EXPECTED_UID, TICKET = "tiflow-executor-bin", "tiflow-ticket-bin"  #: keys in the metadata of a call
 #: the methods that masters relay, and the types of their replies. All are read-only
-REPLIES: dict[str, Any] = {
-    "FetchResult": pb.Chunk,
-    "FetchStored": pb.Chunk,
-    "ListFiles": pb.FileList,
-    "Logs": pb.LogChunk,
-    "Output": pb.OutputPiece,
-    "OwnLog": pb.Chunk,
+REPLIES = {
+    "FetchResult": "Chunk",
+    "FetchStored": "Chunk",
+    "ListFiles": "FileList",
+    "Logs": "LogChunk",
+    "Output": "OutputPiece",
+    "OwnLog": "Chunk",
 }
 STORE_READERS_MAX = 3  #: executors that are asked for a result in a shared store
 GONE_NAMED_MAX = 3  #: number of gone executors that an error message lists
@@ -35,6 +42,10 @@ def call_executor(
     """Return a gRPC call that yields encoded replies."""
     call = channel.unary_stream(f"/tiflow.v1.Executor/{method}", _registered_method=True)
     return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
+
+
+def decode_reply(method: str, data: bytes) -> Any:
+    return getattr(pb, REPLIES[method]).FromString(data)
 
 
 def read_error(failure: grpc.RpcError) -> TiflowError:

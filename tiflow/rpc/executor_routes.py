@@ -1,19 +1,27 @@
 """A client reads from an executor directly if its address is proven to lead to it, and else through a master."""
 
+from __future__ import annotations
+
 import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from tiflow.errors import FailedPrecondition, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import OPTIONS, MasterChannel
-from tiflow.rpc.executor_reads import REPLIES, TICKET, call_executor, read_error
-from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
+from tiflow.rpc.executor_reads import TICKET, call_executor, decode_reply, read_error
+from tiflow.startup import Deferred
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.rpc import tiflow_pb2_grpc as rpc
+else:  # most commands do not need them
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
+    rpc = Deferred("tiflow.rpc.tiflow_pb2_grpc")
 
 PROBE_WAIT_S = 0.3  #: after this time a master is used, while the probe continues
 PROBE_S_MAX = 5.0
@@ -44,7 +52,7 @@ class _Probe:
     def __init__(self, channel: Any, ticket: bytes) -> None:
         self.began_s = time.monotonic()
         self._uid: str | None = None
-        self._reply = ExecutorStub(channel).Identify.future(
+        self._reply = rpc.ExecutorStub(channel).Identify.future(
             pb.IdentifyRequest(), timeout=PROBE_S_MAX, metadata=((TICKET, ticket),)
         )
 
@@ -103,7 +111,7 @@ class ExecutorRoutes:
             try:
                 for reply in call:
                     received, self._relay = True, master or self._relay
-                    yield REPLIES[method].FromString(api.decode_reply(api.ReadExecutor, reply) if master else reply)
+                    yield decode_reply(method, api.decode_reply(api.ReadExecutor, reply) if master else reply)
             except grpc.RpcError as failure:
                 error = read_error(failure)
                 if call.cancelled() or channels is not self._channels:  # or `close` was called

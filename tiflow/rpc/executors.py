@@ -1,15 +1,22 @@
 """Calls from a client to the executors: for large results, output files, and the output of tasks."""
 
+from __future__ import annotations
+
 import hashlib
 import io
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiflow.errors import Unavailable
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executor_routes import ExecutorRoutes, Interrupted
+from tiflow.startup import Deferred
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 FETCH_S_MIN = 10.0
 LIST_S_MAX = 60.0

@@ -7,7 +7,7 @@ from typing import Any
 
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import REPLIES
+from tiflow.rpc.executor_reads import decode_reply
 from tiflow.web.cluster import get_executor
 from tiflow.web.errors import Gone
 from tiflow.web.route import Call, Stream
@@ -22,7 +22,7 @@ async def read_executor(call: Call, uid: str, method: str, request: Any) -> Asyn
     async with aclosing(call.master.stream(relayed, call.by)) as replies:
         async for reply in replies:
             await call.master.next_turn()
-            yield REPLIES[method].FromString(reply)
+            yield decode_reply(method, reply)
 
 
 async def kept_alive(parts: AsyncGenerator[bytes, None], filler: bytes) -> AsyncGenerator[bytes, None]:

@@ -2,50 +2,38 @@
 
 import click
 
-from tiflow.cli.job import (
-    control,
-    details,
-    failures,
-    listing,
-    logs,
-    output,
-    results,
-    status,
-    submission,
-    task_list,
-    timeline,
-)
+from tiflow.cli.command import LazyGroup
+
+COMMANDS = {
+    "run": "tiflow.cli.job.submission:run",
+    "submit": "tiflow.cli.job.submission:submit",
+    "clone": "tiflow.cli.job.submission:clone",
+    "update": "tiflow.cli.job.submission:update",
+    "list": "tiflow.cli.job.listing:list_",
+    "get": "tiflow.cli.job.details:get",
+    "tasks": "tiflow.cli.job.task_list:tasks",
+    "attempts": "tiflow.cli.job.task_list:attempts",
+    "errors": "tiflow.cli.job.failures:errors",
+    "timeline": "tiflow.cli.job.timeline:timeline",
+    "explain": "tiflow.cli.job.status:explain",
+    "events": "tiflow.cli.job.status:events",
+    "story": "tiflow.cli.job.status:story",
+    "wait": "tiflow.cli.job.control:wait",
+    "cancel": "tiflow.cli.job.control:cancel",
+    "pause": "tiflow.cli.job.control:pause",
+    "resume": "tiflow.cli.job.control:resume",
+    "retry": "tiflow.cli.job.control:retry",
+    "restart": "tiflow.cli.job.control:restart",
+    "delete": "tiflow.cli.job.control:delete",
+    "results": "tiflow.cli.job.results:results",
+    "logs": "tiflow.cli.job.logs:logs",
+    "files": "tiflow.cli.job.output:files",
+    "checkpoints": "tiflow.cli.job.output:checkpoints",
+    "ask": "tiflow.cli.job.output:ask",
+}
 
 
-@click.group(
-    commands=[
-        submission.run,
-        submission.submit,
-        submission.clone,
-        submission.update,
-        listing.list_,
-        details.get,
-        task_list.tasks,
-        task_list.attempts,
-        failures.errors,
-        timeline.timeline,
-        status.explain,
-        status.events,
-        status.story,
-        control.wait,
-        control.cancel,
-        control.pause,
-        control.resume,
-        control.retry,
-        control.restart,
-        control.delete,
-        results.results,
-        logs.logs,
-        output.files,
-        output.checkpoints,
-        output.ask,
-    ]
-)
+@click.group(cls=LazyGroup, paths=COMMANDS)
 def job() -> None:
     """Submit, watch and manage jobs.
 
