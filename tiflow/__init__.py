@@ -27,14 +27,17 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 __all__ = [
+    "Alert",
     "AlreadyExists",
     "Attempt",
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
     "Client",
+    "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
+    "Dashboard",
     "Diagnosis",
     "ErrorGroup",
     "ExecutorInfo",

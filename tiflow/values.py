@@ -8,6 +8,7 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 
+DEFAULT_ADDRESS = "127.0.0.1:10240"  #: of a master
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 

@@ -361,6 +361,24 @@ def test_a_viewer_logs_in_sees_no_actions_and_is_logged_out_with_its_token(brows
         assert [fault for fault in person.faults if not fault.startswith("Failed to load resource")] == []
 
 
+def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cluster: Cluster, tmp_path: Path):
+    cluster.client().run_command(["true"], id="opened")
+    argv = [sys.executable, "-m", "tiflow", "ui", "opened", "--master-addrs", cluster.master_addrs]
+    env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/link", "XDG_RUNTIME_DIR": str(tmp_path)}
+    printed = check_output(argv, env=env | {"TIFLOW_TOKEN": cluster.admin_token()}, text=True)
+    eventually((tmp_path / "link").is_symlink)
+    opened = os.readlink(tmp_path / "link")
+
+    assert printed == f"http://{cluster.http_addresses['m1']}/#/jobs/opened\n"
+    assert "tf_" not in opened + cluster.cli("ui", "--json", check=True).stdout
+    assert (tmp_path / "tiflow/dashboard.html").stat().st_mode & 0o077 == 0
+    for url in (opened, cluster.cli("ui", "opened", "--show-token").stdout.strip()):
+        with browser.new_page() as page:
+            page.goto(url, wait_until="commit")
+            expect(page.locator("h1")).to_contain_text("opened")
+            assert page.url == printed.strip()
+
+
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):
     argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/opened", "no_proxy": "127.0.0.1"}

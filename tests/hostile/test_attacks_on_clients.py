@@ -65,7 +65,7 @@ def test_commands_escape_the_text_of_tasks_and_executors(
     job = client.run_python("evil:fail", [ESCAPES], path=target.directory, id="x", retry=RetryPolicy(attempts=1))
     job.wait(timeout_s=60)
     commands = [f"job {name} x" for name in ("get", "events", "tasks", "results", "wait", "explain")]
-    commands = ["executor list", "cluster status", "job list", *commands]
+    commands = ["executor list", "cluster status", "status", "events", "job list", *commands]
     messages: queue.SimpleQueue[pb.ExecutorMessage | None] = queue.SimpleQueue()
     hello = pb.Hello(uid="rogue", boot_id="1", name="rogue", address="127.0.0.1:1", slots=1, version=ESCAPES)
     messages.put(pb.ExecutorMessage(hello=hello))

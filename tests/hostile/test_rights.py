@@ -33,7 +33,7 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
-    "|ReadMember|GetTicket|Inspect(Master|Executors)",
+    "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
@@ -198,6 +198,8 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     assert [project.name for project in viewer.projects.list()] == ["green"]
     for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
         assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
+    for read in (tiflow.Client.overview, lambda client: list(client.cluster_events(tail=10_000))):
+        assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read
     inputs = (
         api.GetJob(first.id, True),
         api.GetJob(long.id, True),

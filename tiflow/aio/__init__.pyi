@@ -21,8 +21,9 @@ from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.diagnosis import Diagnosis
+from tiflow.spec.events import ClusterEvent
 from tiflow.spec.model import JobSpec
-from tiflow.spec.overview import ClusterOverview
+from tiflow.spec.overview import ClusterOverview, Dashboard
 from tiflow.spec.views import (
     Checkpoint,
     ClusterInfo,
@@ -243,6 +244,10 @@ class Client:
         """Return the state of each master, or only of the one that answers if `all` is False."""
     async def overview(self) -> ClusterOverview:
         """Return the masters, what needs attention, and whether work is going through."""
+    def cluster_events(self, *, job: str = "", tail: int = 100, follow: bool = False) -> AsyncGenerator[ClusterEvent]:
+        """Yield the recent events of jobs, executors, schedules and the leader, the oldest first."""
+    async def dashboard(self, job: str = "", *, with_token: bool = False) -> Dashboard:
+        """Return the address of a dashboard that this machine can reach."""
     async def cluster_status(self) -> ClusterInfo:
         """Return an overview of the cluster. Without a leader, it only contains the masters."""
     async def finalize_upgrade(self) -> int:

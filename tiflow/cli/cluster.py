@@ -1,6 +1,5 @@
-"""`tiflow cluster`: the state of the cluster, and its backup."""
+"""`tiflow cluster`: the maintenance of the cluster."""
 
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,7 +9,8 @@ import click
 from tiflow.cli.backup import restore, save, verify
 from tiflow.cli.command import Command, Group
 from tiflow.cli.connection import connect
-from tiflow.cli.output import echo, print_data, print_fields, print_table, span, when
+from tiflow.cli.output import echo, print_data, print_fields, span, when
+from tiflow.cli.raft import print_masters
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.spec.health import diagnose
 
@@ -22,7 +22,7 @@ ELECTION_S = 2.0  #: how long `status` waits if no master is the leader
 
 @click.group(cls=Group)
 def cluster() -> None:
-    """Show the state of the cluster; back it up.
+    """Back up, restore, hold and upgrade the cluster.
 
     \b
     Example: tiflow cluster status
@@ -31,7 +31,9 @@ def cluster() -> None:
 
 @cluster.command(reads=True)
 def status() -> int:
-    """Show the state of the cluster. The exit code is 1 if the cluster cannot schedule.
+    """Show the masters, the metadata database, backups, an upgrade and a hold in detail.
+
+    `tiflow status` has executors, jobs and all that is wrong. The exit code is 1 if the cluster cannot schedule.
 
     "behind" is the number of revisions that the metadata database lacks. Scheduling does not need the database, and
     the masters write these revisions when it is available again.
@@ -39,9 +41,11 @@ def status() -> int:
     \b
     Example: tiflow cluster status --master-addrs ip0:10240
     """
+    from tiflow.spec.overview import ClusterHealth
+
     info = _ask_status()
     trouble = diagnose(info.masters) or ("the leader does not answer; retry" if info.jobs is None else "")
-    if print_data({"healthy": not trouble, "trouble": trouble, "cluster": info}):
+    if print_data(ClusterHealth(not trouble, trouble, info), [info.cluster_id or None]):
         return 1 if trouble else 0
     _show(info)
     if trouble:
@@ -148,42 +152,30 @@ def hold(duration: str, new_masters: tuple[str, ...]) -> int:
 
 
 def _hold_fields(info: "HoldInfo") -> list[tuple[str, str]]:
+    from tiflow.spec.alerts import describe_hold
+
     names = ", ".join(info.unconfirmed)
     return [
-        ("hold", f"executors keep their tasks for {info.left_s:.0f} s without a leader"),
+        ("hold", describe_hold(info)),
         ("new masters", ", ".join(info.new_masters)),
         ("not confirmed", names and f"{names} (not connected, or of an older release); their tasks may be stopped"),
     ]
 
 
 def _show(info: "ClusterInfo") -> None:
-    print_table(
-        ("MASTER", "ADDRESS", "ROLE", "TERM", "APPLIED"),
-        [
-            (
-                master.name or master.address,
-                master.address,
-                "learner" if master.learner else master.role,
-                master.term if master.reachable else "-",
-                master.applied_index if master.reachable else "-",
-            )
-            for master in info.masters
-        ],
-    )
+    print_masters(info.masters)
     database = info.metadata
     echo()
-    if info.jobs is None or info.executors is None:
-        print_fields([(name, "unknown (no leader answers)") for name in ("executors", "jobs", "metadata")])
+    if info.jobs is None:
+        print_fields([("metadata", "unknown (no leader answers)")])
         return
     print_fields(
         [
             ("cluster", info.cluster_id),
             ("revision", f"{info.revision} (format {info.format})"),
             ("upgrade", _upgrade(info)),
-            ("executors", _counts(info.executors) or "none"),
             *(_hold_fields(info.hold) if info.hold else ()),
-            ("jobs", _counts(info.jobs) or "none"),
-            ("of these archived", info.archived or ""),
+            ("archived jobs", info.archived or ""),
             ("metadata", _metadata(info)),
             ("database", database.url),
             ("error", database.error),
@@ -195,13 +187,15 @@ def _show(info: "ClusterInfo") -> None:
 
 
 def _upgrade(info: "ClusterInfo") -> str:
+    from tiflow.spec.alerts import describe_upgrade
     from tiflow.spec.upgrade import obstacles
 
     if (upgrade := info.upgrade) is None:
         return ""
     wait = "" if upgrade.finalize_in_ms is None else f", or wait {span(upgrade.finalize_in_ms / 1_000)}"
-    remedy = obstacles(upgrade) or f"run `tiflow cluster finalize-upgrade`{wait}"
-    return f"to format {upgrade.format}, not finalized; {remedy}"
+    return describe_upgrade(upgrade) + (
+        "" if obstacles(upgrade) else f"; run `tiflow cluster finalize-upgrade`{wait}"
+    )
 
 
 def _metadata(info: "ClusterInfo") -> str:
@@ -210,7 +204,3 @@ def _metadata(info: "ClusterInfo") -> str:
         return f"{database.state}, at revision {database.revision}, {database.behind} behind"
     lacking = [f"{master.name} is still copying {master.missing} items" for master in info.masters if master.missing]
     return "; ".join([f"{database.state}, on the masters", *lacking])
-
-
-def _counts(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{count} {name}" for name, count in counts.items())

@@ -11,9 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
-import webbrowser
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -25,12 +23,14 @@ import click
 
 from tiflow.cli.command import command
 from tiflow.cli.output import echo, print_data, print_table
+from tiflow.cli.ui import open_browser, write_login_page
 from tiflow.client.contexts import read_config
-from tiflow.client.target import DEFAULT_ADDRESS, dev_addresses_path
+from tiflow.client.target import dev_addresses_path
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
+from tiflow.values import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -117,8 +117,8 @@ def dev(
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
             _welcome(cluster)
-        if opens:  # some browsers return only when they are closed
-            threading.Thread(target=_open_browser, args=((directory / LOGIN_PAGE).as_uri(),), daemon=True).start()
+        if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
+            echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
         while not stop.asked:
             cluster.report_ended()
             time.sleep(POLL_S)
@@ -167,8 +167,9 @@ class Cluster:
 
     @property
     def login_url(self) -> str:
-        """Browsers do not send the fragment of an address to the server."""
-        return f"{self.dashboard}#/login?token={self.token}"
+        from tiflow.client.dashboard import login_url
+
+        return login_url(self.dashboard, self.token)
 
     def start(self) -> None:
         for child in self.children:
@@ -249,8 +250,7 @@ class Cluster:
     def write_tokens(self) -> None:
         if self.is_default:  # so that clients outlive the first master
             write_file(dev_addresses_path(), self.master_addrs.encode())
-        page = f'<!doctype html><meta http-equiv="refresh" content="0; url={self.login_url}"><title>tiflow</title>\n'
-        write_file(self.directory / LOGIN_PAGE, page.encode())
+        write_login_page(self.directory / LOGIN_PAGE, self.login_url)
         write_file(self.directory / CURL_HEADER, f"Authorization: Bearer {self.token}\n".encode())
 
     def remove_tokens(self) -> None:
@@ -416,11 +416,6 @@ def _signal(child: Child, number: int) -> None:
 
 def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
-
-
-def _open_browser(url: str) -> None:
-    if not webbrowser.open(url):
-        echo(f"--open: no browser was found; open {url} yourself, or set BROWSER", err=True)
 
 
 def _welcome(cluster: Cluster) -> None:

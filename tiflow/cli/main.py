@@ -22,13 +22,16 @@ if TYPE_CHECKING:
 
 COMMANDS = {
     "dev": ("tiflow.cli.dev:dev", "Run a cluster on this machine."),
+    "status": ("tiflow.cli.status:status", "Show what is wrong, and the state of the cluster."),
+    "events": ("tiflow.cli.events:events", "Show what has happened in the cluster."),
+    "ui": ("tiflow.cli.ui:ui", "Open the dashboard in a browser."),
     "top": ("tiflow.cli.top:top", "Show jobs and executors live, on the full screen."),
     "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
     "schedule": ("tiflow.cli.schedule:schedule", "Run jobs on a cron schedule."),
     "project": ("tiflow.cli.project:project", "Manage projects: quotas and shares of the slots."),
     "executor": ("tiflow.cli.executor:executor", "Run an executor; inspect and drain executors."),
     "master": ("tiflow.cli.master:master", "Run a master."),
-    "cluster": ("tiflow.cli.cluster:cluster", "Show the state of the cluster; back it up."),
+    "cluster": ("tiflow.cli.cluster:cluster", "Back up, restore, hold and upgrade the cluster."),
     "raft": ("tiflow.cli.raft:raft", "Inspect and manage the Raft group of the masters."),
     "doctor": ("tiflow.cli.doctor:doctor", "Check the cluster and its machines; write a bug report."),
     "metadata": ("tiflow.cli.metadata:metadata", "Inspect, migrate and move the metadata database."),
@@ -72,7 +75,7 @@ def cli() -> None:
     \b
     Start a cluster on this machine:  tiflow dev
     Run a job and show its result:    tiflow job run job.toml
-    Check the cluster:                tiflow cluster status
+    Check the cluster:                tiflow status
 
     \b
     Exit codes:

@@ -8,10 +8,9 @@ import click
 from tiflow.cli.backup import backup, restore
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
-from tiflow.cli.output import echo, print_data, print_table, span
+from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
-from tiflow.clock import OFFSET_MS_MAX, show_offset
-from tiflow.spec.health import diagnose, disk_shortage
+from tiflow.spec.health import diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
@@ -28,29 +27,37 @@ def status() -> int:
     """Show all masters. The exit code is 1 if the cluster cannot schedule: no quorum, no leader, or a full disk.
 
     \b
-    ROLE     a learner has lost its data and votes again when it has caught up
-    MATCH    last log entry that a follower has on disk
+    ROLE     a learner has lost its data and votes again when it has caught up;
+             an ex-leader has lost its majority and is about to step down
+    LEADER   the leader that a master follows; none if that one is gone
     LAG      entries by which a follower is behind the leader
     DISK     free space; below raft.disk-reserve-bytes a leader accepts no new work
     CONTACT  time since the last response to the leader
-    CLOCK    how far its clock is ahead of the leader's; above 500 ms there is a warning, also for executors
+
+    \b
+    With -o wide also, among others:
+    MATCH    last log entry that a follower has on disk
+    CLOCK    how far its clock is ahead of the leader's; a warning above 500 ms
 
     \b
     Example: tiflow raft status --master-addrs ip0:10240,ip1:10240,ip2:10240
     """
     from tiflow.rpc.status import reason
+    from tiflow.spec.overview import RaftHealth
 
     masters = connect().raft_status()
-    trouble, warnings = diagnose(masters), _clock_warnings(masters)
-    if not print_data({"healthy": not trouble, "trouble": trouble, "warnings": warnings, "masters": masters}):
-        print_table(HEADERS, _rows(masters))
+    trouble, warnings = diagnose(masters), tuple(master_warnings(masters))
+    if not print_data(RaftHealth(not trouble, trouble, warnings, masters), [one.name for one in masters]):
+        print_masters(masters)
         for master in masters:
             if master.error:
-                echo(f"{master.name or master.address}: {reason(master.error)}", err=True)
+                echo(f"{master.name}: {reason(master.error)}", err=True)
         for warning in warnings:
             echo(f"warning: {warning}", err=True)
         if trouble:
             echo(trouble, err=True)
+        elif len(masters) > 1 and all(one.reachable and not one.learner for one in masters):
+            note(f"a majority needs any {majority_of(masters)} of the {len(masters)} masters")
     return 1 if trouble else 0
 
 
@@ -87,75 +94,37 @@ raft.add_command(restore)
 raft.add_command(log)
 
 
-HEADERS = (
-    "NAME",
-    "ADDRESS",
-    "ROLE",
-    "TERM",
-    "LEADER",
-    "COMMIT",
-    "APPLIED",
-    "MATCH",
-    "LAG",
-    "LOG",
-    "SNAPSHOT",
-    "DISK",
-    "CONTACT",
-    "CLOCK",
-)
+HEADERS = ("NAME", "ADDRESS", "ROLE", "TERM", "LEADER", "LAG", "DISK", "CONTACT")
+WIDE = ("COMMIT", "APPLIED", "MATCH", "LOG", "SNAPSHOT", "CLOCK", "VERSION")
 
 
-def _leader(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
-    return max((one for one in masters if one.role == "leader"), key=lambda one: one.term, default=None)
+def print_masters(masters: Sequence["MasterInfo"]) -> None:
+    rows = (_cells(master, masters) for master in masters)
+    print_table(HEADERS + WIDE, [[row.get(name, "-") for name in HEADERS + WIDE] for row in rows], WIDE)
 
 
-def _clock_warnings(masters: Sequence["MasterInfo"]) -> list[str]:
-    if (leader := _leader(masters)) is None:
-        return []
-    offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
-    offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
-    return [
-        f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
-        for name, offset_ms in offsets.items()
-        if abs(offset_ms) > OFFSET_MS_MAX
-    ]
-
-
-def _rows(masters: Sequence["MasterInfo"]) -> list[tuple[object, ...]]:
-    leader = _leader(masters)
-    peers = {peer.name: peer for peer in leader.peers} if leader is not None else {}
-    names = {master.address: master.name for master in masters if master.reachable}
-    names |= {name: name for name in names.values()}  # a single master knows itself by name
-    rows: list[tuple[object, ...]] = []
-    for master in masters:
-        peer = peers.get(master.name) or peers.get(master.address)  # masters know each other by address
-        followed: tuple[object, ...] = ("-", "-", "-")
-        if peer is not None:
-            contact = "never" if peer.last_contact_ms is None else f"{span(peer.last_contact_ms / 1_000)} ago"
-            followed = (peer.match_index, peer.lag, contact)
-        if not master.reachable:
-            unknown = ("-", "-", "-", "-")
-            rows.append(
-                (master.name, master.address, "unreachable", *unknown, *followed[:2], "-", "-", "-", followed[2], "-")
+def _cells(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> dict[str, object]:
+    """Return the cells that are known. Masters know each other by address, and a single one knows itself by name."""
+    leader = leader_of(masters)
+    cells: dict[str, object] = {"NAME": master.name, "ADDRESS": master.address, "ROLE": role_of(master, masters)}
+    for peer in leader.peers if leader else ():
+        if peer.name in (master.name, master.address):
+            contact = (
+                "not in this term" if peer.last_contact_ms is None else f"{span(peer.last_contact_ms / 1_000)} ago"
             )
-            continue
-        offset_ms = leader.master_clocks_ms.get(master.address) if leader is not None else None
-        age_s = master.snapshot_age_s
-        rows.append(
-            (
-                master.name,
-                master.address,
-                "learner" if master.learner else master.role,
-                master.term,
-                names.get(master.leader, "unknown"),
-                master.commit_index,
-                master.applied_index,
-                *followed[:2],
-                size(master.log_bytes),
-                "-" if age_s is None else f"{master.snapshot_index}, {span(age_s)} ago",
-                f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else disk_shortage(master),
-                followed[2],
-                "-" if offset_ms is None else ("-" if offset_ms < 0 else "+") + span(abs(offset_ms) / 1_000),
-            )
-        )
-    return rows
+            cells |= {"MATCH": peer.match_index, "LAG": peer.lag, "CONTACT": contact}
+    if not master.reachable:
+        return cells
+    if leader and (offset_ms := leader.master_clocks_ms.get(master.address)) is not None:
+        cells["CLOCK"] = ("-" if offset_ms < 0 else "+") + span(abs(offset_ms) / 1_000)
+    if master.snapshot_age_s is not None:
+        cells["SNAPSHOT"] = f"{master.snapshot_index}, {span(master.snapshot_age_s)} ago"
+    return cells | {
+        "TERM": master.term,
+        "LEADER": leader.name if leader and master.leader in (leader.name, leader.address) else "none",
+        "DISK": f"{size(master.disk_free_bytes)} free" if master.disk == "ok" else disk_shortage(master),
+        "COMMIT": master.commit_index,
+        "APPLIED": master.applied_index,
+        "LOG": size(master.log_bytes),
+        "VERSION": master.version,
+    }

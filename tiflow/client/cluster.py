@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
@@ -13,15 +13,18 @@ from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.race import race
 from tiflow.rpc.status import is_unknown_method
 from tiflow.security.principal import Principal
+from tiflow.spec.alerts import alerts_of
 from tiflow.spec.attempts import PlacedTask
 from tiflow.spec.diagnosis import OLD_RELEASE, Diagnosis, HostInfo
+from tiflow.spec.events import ClusterEvent
 from tiflow.spec.executors import STATES, by_name, find, matches
 from tiflow.spec.health import diagnose, leader_of
-from tiflow.spec.overview import ClusterOverview
+from tiflow.spec.overview import ClusterOverview, Dashboard
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
 from tiflow.values import split_commas
 
+OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
 TASKS_PER_PAGE = 1_000
 
 
@@ -151,16 +154,50 @@ class ClusterMethods:
         answer by about a second.
 
         Raises:
-            Unavailable: No master answers, or there is no leader and the masters run an older release.
+            Unavailable: No master answers within 2.5 s, or there is no leader and the masters run an older release.
         """
         try:
-            return race(self._masters, api.GetStatus(), lambda found: not found.stale)
+            found = race(self._masters, api.GetStatus(), lambda found: not found.stale, OVERVIEW_S_MAX)
         except FailedPrecondition:  # an older master
             masters = self.raft_status()
             if (leader := leader_of(masters)) is None:
                 raise Unavailable(diagnose(masters)) from None
-            found = asdict(self._masters.call(api.GetOverview()))
-            return ClusterOverview(**found, masters=masters, answered_by=leader.name, stale=False, age_ms=0)
+            fields = asdict(self._masters.call(api.GetOverview()))
+            found = ClusterOverview(**fields, masters=masters, answered_by=leader.name, stale=False, age_ms=0)
+        return replace(found, alerts=alerts_of(found))
+
+    def cluster_events(self, *, job: str = "", tail: int = 100, follow: bool = False) -> Iterator[ClusterEvent]:
+        """Yield the recent events of jobs, executors, schedules and the leader, the oldest first.
+
+        Any master answers, also without a leader. Each keeps 10,000 events in memory; `events` has the whole history
+        of a job.
+
+        Args:
+            job: Only the events of the job with this id.
+            tail: Maximum number of past events.
+            follow: Whether to wait for new events forever, also while no master answers. No event is lost or
+                repeated when a master fails, unless the event "reset" says so.
+        """
+        from tiflow.client.events import EventReader
+
+        check_type("job", job, str)
+        check_type("tail", tail, int)
+        return EventReader(self._masters, job, tail).read(follow=follow)
+
+    def dashboard(self, job: str = "", *, with_token: bool = False) -> Dashboard:
+        """Return the address of a dashboard that this machine can reach.
+
+        Args:
+            job: Id of the job to show. Default: the overview.
+            with_token: Whether to add an address that logs in. It contains the token of this client.
+
+        Raises:
+            FailedPrecondition: No master has an HTTP port.
+        """
+        from tiflow.client.dashboard import find_dashboard
+
+        check_type("job", job, str)
+        return find_dashboard(self._masters, self.raft_status(), job, with_token=with_token)
 
     def cluster_status(self) -> ClusterInfo:
         """Return an overview of the cluster. Without a leader, it only contains the masters."""

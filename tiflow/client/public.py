@@ -37,12 +37,15 @@ from tiflow.spec.attempts import TaskAttempts as TaskAttempts
 from tiflow.spec.attempts import Timeline as Timeline
 from tiflow.spec.diagnosis import Diagnosis as Diagnosis
 from tiflow.spec.diagnosis import Finding as Finding
+from tiflow.spec.events import ClusterEvent as ClusterEvent
 from tiflow.spec.job_file import load_job as load_job
 from tiflow.spec.model import JobSpec as JobSpec
 from tiflow.spec.model import Limits as Limits
 from tiflow.spec.model import PlacementPolicy as PlacementPolicy
 from tiflow.spec.model import RetryPolicy as RetryPolicy
+from tiflow.spec.overview import Alert as Alert
 from tiflow.spec.overview import ClusterOverview as ClusterOverview
+from tiflow.spec.overview import Dashboard as Dashboard
 from tiflow.spec.overview import Problem as Problem
 from tiflow.spec.views import ClusterInfo as ClusterInfo
 from tiflow.spec.views import ExecutorInfo as ExecutorInfo

@@ -19,9 +19,8 @@ from tiflow.client.contexts import Context, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.security.tokens import TOKEN_VARIABLES
-from tiflow.values import parse_addresses
+from tiflow.values import DEFAULT_ADDRESS, parse_addresses
 
-DEFAULT_ADDRESS = "127.0.0.1:10240"
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
 
 

@@ -38,6 +38,7 @@ from tiflow.master.attempts import AttemptService
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
+from tiflow.master.event_log import EventLog
 from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.feed import Feed, Status
 from tiflow.master.framework import FrameworkService
@@ -391,6 +392,7 @@ class _Master:
             framework,
             AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
             overview,
+            EventLog(self.machine, lambda: self._position().leader),
             StatusService(self.config.name, self.raft, self.channels, overview, cluster.ask_masters),
             cluster,
             HostService(self.config, self.raft, self.machine, self.channels, self.credentials),

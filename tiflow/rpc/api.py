@@ -22,6 +22,7 @@ from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttemp
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
+from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
@@ -553,6 +554,17 @@ class GetStatus(Request[ClusterOverview], frozen=True):
 
     reads = True
     anywhere = True
+
+
+class WatchEvents(Request[EventBatch], frozen=True):
+    """Stream the events of the cluster. The first batch comes at once, and another one when the leader changes."""
+
+    reads = True
+    streams = True
+    anywhere = True
+    after: Count | None = None  #: a revision; None: begin with the last `tail` events
+    tail: Count = 0
+    job: Text = ""  #: only the events of the job with this id; "": all
 
 
 class BackupCluster(Request[bytes], frozen=True):

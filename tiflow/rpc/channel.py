@@ -30,7 +30,7 @@ from tiflow.rpc.callers import AUTHORIZATION, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.rpc.tls import Tls, fetch_authority, open_channel
 from tiflow.security.tokens import ClientToken
-from tiflow.values import is_loopback
+from tiflow.values import DEFAULT_ADDRESS, is_loopback
 
 Reply = TypeVar("Reply")
 
@@ -361,6 +361,8 @@ class _Search:
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
         remedy = f"see `tiflow config view {context}`" if context else "name its masters in TIFLOW_MASTER_ADDRS"
+        if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
+            remedy += ", or start one with `tiflow dev`"
         if self._hung_up and _speaks_tls(self._hung_up):  # so a retry is useless
             how = (
                 f"`tiflow config set-context {context} --ca-path FILE`" if context else "--ca-path or TIFLOW_CA_PATH"

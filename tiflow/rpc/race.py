@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
@@ -9,8 +10,8 @@ import grpc
 
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.rpc.channel import ATTEMPT_S_MAX, MasterChannel
+from tiflow.rpc.status import from_rpc_error
 
 Reply = TypeVar("Reply")
 
@@ -19,17 +20,19 @@ BETTER_S = 0.3  #: how long to wait for a good reply after another one
 LAST_TRY_S = 0.1
 
 
-def race(masters: MasterChannel, request: api.Request[Reply], is_good: Callable[[Reply], bool]) -> Reply:
+def race(
+    masters: MasterChannel, request: api.Request[Reply], is_good: Callable[[Reply], bool], timeout_s: float = inf
+) -> Reply:
     """Like `MasterChannel.call`, but a master that hangs costs almost no time. Return the first good reply, or else
-    the first one: a master that is cut off knows less than the others."""
+    the first one: a master that is cut off knows less than the others. Its master becomes the preferred one."""
     kind, data = type(request), api.encode_request(request)
     first = masters.preferred
     waiting = list(dict.fromkeys((first, *masters.addresses)))
     calls: dict[str, Any] = {}
     done: SimpleQueue[str] = SimpleQueue()
-    replies: list[Reply] = []
-    limit_s = min(masters.timeout_s, masters.refused_s)
-    until_s = time.monotonic() + limit_s
+    replies: list[tuple[str, Reply]] = []
+    timeout_s = min(timeout_s, masters.timeout_s)
+    limit_s, until_s = min(timeout_s, ATTEMPT_S_MAX), time.monotonic() + timeout_s
     try:
         while waiting or calls:
             for address in [first] if first in waiting else waiting.copy():
@@ -39,21 +42,24 @@ def race(masters: MasterChannel, request: api.Request[Reply], is_good: Callable[
                 calls[address].add_done_callback(lambda _, address=address: done.put(address))
             try:
                 address = done.get(timeout=HEAD_START_S if waiting else max(0.0, until_s - time.monotonic()))
-                replies.append(reply := api.decode_reply(kind, calls.pop(address).result()))
+                reply = api.decode_reply(kind, calls.pop(address).result())
             except Empty:
                 if not waiting:
                     break
             except grpc.RpcError as failure:
-                error = from_rpc_error(failure, write=False)
-                if is_ours(failure) and not isinstance(error, Unavailable) and not replies:
+                if not replies and not isinstance(from_rpc_error(failure, write=False), Unavailable):
+                    masters.preferred = address  # `call` raises this error, unless it finds a new token
                     break
             else:
                 if is_good(reply):
-                    masters.preferred = address
-                    return reply
+                    replies = [(address, reply)]
+                    break
+                replies.append((address, reply))
                 until_s = min(until_s, time.monotonic() + BETTER_S)
     finally:
         for call in calls.values():
             call.cancel()
-    # `call` waits for masters that are starting, and explains why none answers
-    return replies[0] if replies else masters.call(request, timeout_s=max(LAST_TRY_S, until_s - time.monotonic()))
+    if not replies:  # `call` waits for masters that are starting, and explains why none answers
+        return masters.call(request, timeout_s=max(LAST_TRY_S, until_s - time.monotonic()))
+    masters.preferred, reply = replies[0]
+    return reply

@@ -129,6 +129,7 @@ RIGHTS: Final = {
     "ClusterStatus": _VIEW,
     "GetOverview": _VIEW,
     "GetStatus": _VIEW,
+    "WatchEvents": _VIEW,
     "RaftTransfer": _OPERATE,
     "HoldCluster": _OPERATE,
     "RaftSnapshot": _ADMINISTER,

@@ -1,23 +1,36 @@
 """Judges the health of a cluster by the status of its masters."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from tiflow.clock import OFFSET_MS_MAX, show_offset
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
 
 
+def majority_of(masters: Sequence["MasterInfo"]) -> int:
+    return len(masters) // 2 + 1
+
+
 def leader_of(masters: Sequence["MasterInfo"]) -> "MasterInfo | None":
-    """Return the leader that has answered. One of an earlier term has not noticed yet that it was replaced."""
+    """Return the leader that has answered. One of an earlier term, or without a majority, is about to step down."""
+    if sum(master.reachable for master in masters) < majority_of(masters):
+        return None
     newest = max(master.term for master in masters)
     return next((master for master in masters if master.role == "leader" and master.term == newest), None)
 
 
+def role_of(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> str:
+    if master.role == "leader" and master is not leader_of(masters):
+        return "ex-leader"
+    return "learner" if master.learner else master.role
+
+
 def diagnose(masters: Sequence["MasterInfo"]) -> str:
     """Return why the cluster cannot schedule, with the remedy; "" if it can."""
-    majority = len(masters) // 2 + 1
+    majority = majority_of(masters)
     reachable = [master for master in masters if master.reachable]
     if len(reachable) < majority:
         down = [master.name or master.address for master in masters if not master.reachable]
@@ -25,23 +38,44 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
             f"no quorum: {len(reachable)} of {len(masters)} masters respond, {majority} are needed; "
             f"start {majority - len(reachable)} of {', '.join(down)}"
         )
-    newest = max(master.term for master in reachable)
-    leaders = [master for master in reachable if master.role == "leader" and master.term == newest]
+    leader = leader_of(masters)
     learners = [master.name or master.address for master in reachable if master.learner]
-    if not leaders and len(reachable) - len(learners) < majority:
+    if leader is None and len(reachable) - len(learners) < majority:
         return (
             f"no leader: {', '.join(learners)} lost its data and cannot vote until it has caught up; start the "
             "masters that are down, or restore the cluster from a backup"
         )
-    if not leaders:
+    if leader is None:
         return "no leader: an election is in progress; retry in a second"
-    if leaders[0].restoring:
-        return f"the leader {leaders[0].name} first restores jobs from the metadata database; check that it is up"
-    if leaders[0].disk in ("low", "full"):
-        shortage = disk_shortage(leaders[0])
-        return f"the disk of the leader {leaders[0].name} is {shortage}; free space: it accepts no new work"
+    if leader.restoring:
+        return f"the leader {leader.name} first restores jobs from the metadata database; check that it is up"
+    if leader.disk in ("low", "full"):
+        shortage = disk_shortage(leader)
+        return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"
     differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
     return "; ".join(differs)
+
+
+def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
+    """Yield what is wrong with the masters although they have a leader."""
+    if (leader := leader_of(masters)) is None:
+        return
+    voters = [one.name for one in masters if one.reachable and not one.learner]
+    if len(voters) < len(masters):
+        lacking = [f"master {one.name} is down" for one in masters if not one.reachable]
+        lacking += [f"master {one.name} is catching up and cannot vote" for one in masters if one.learner]
+        majority = majority_of(masters)
+        needed = f"{majority} of {', '.join(voters)}" if len(voters) > majority else " and ".join(voters)
+        advice = "" if len(voters) > majority else ", so do not stop them"
+        yield f"{', '.join(lacking)}; a majority needs {needed}{advice}"
+    for one in masters:
+        if one.disk != "ok" and one is not leader:
+            yield f"the disk of master {one.name} is {disk_shortage(one)}; free space"
+    offsets = {f"master {one.name}": leader.master_clocks_ms.get(one.address, 0) for one in masters if one.reachable}
+    offsets |= {f"executor {name}": offset_ms for name, offset_ms in leader.executor_clocks_ms.items()}
+    for name, offset_ms in offsets.items():
+        if abs(offset_ms) > OFFSET_MS_MAX:
+            yield f"the clock of {name} is {show_offset(offset_ms)} the leader's; synchronize the clocks with NTP"
 
 
 def disk_shortage(master: "MasterInfo") -> str:

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.spec.views import HoldInfo, MasterInfo, MetadataInfo
+from tiflow.spec.views import ClusterInfo, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
@@ -46,6 +46,16 @@ class Overview(Struct, frozen=True):
     hold: HoldInfo | None = None  #: the current hold
 
 
+class Alert(Struct, frozen=True):
+    """A line of `tiflow status`: what is wrong, and what to type next."""
+
+    level: str  #: critical (the cluster cannot schedule), warning or info
+    topic: str  #: masters, executors, metadata, backup, hold, upgrade, versions, or a `Problem.state`
+    text: str  #: what is wrong
+    command: str  #: a command line that shows more, or helps
+    at_ms: Millis | None = None  #: as in `Problem`
+
+
 class ClusterOverview(Overview, frozen=True, kw_only=True):
     """The masters, the numbers of jobs, executors and slots, the throughput, and the problems.
 
@@ -57,3 +67,29 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     answered_by: str  #: name of the master that has answered
     stale: bool  #: whether no leader has answered, so that all but `masters` is from the copy of `answered_by`
     age_ms: Millis | None  #: time since that master heard from a leader; 0 if not stale; None: not since its start
+    alerts: tuple[Alert, ...] = ()  #: all that needs attention, with `problems`; the most severe first
+
+
+class RaftHealth(Struct, frozen=True):
+    """The output of `tiflow raft status`."""
+
+    healthy: bool
+    trouble: str  #: why the cluster cannot schedule; "" if it can
+    warnings: tuple[str, ...]
+    masters: tuple[MasterInfo, ...]
+
+
+class ClusterHealth(Struct, frozen=True):
+    """The output of `tiflow cluster status`."""
+
+    healthy: bool
+    trouble: str  #: why the cluster cannot schedule; "" if it can
+    cluster: ClusterInfo
+
+
+class Dashboard(Struct, frozen=True):
+    """The address of the dashboard."""
+
+    master: str  #: name of the master that serves it
+    url: str  #: address without a secret
+    login_url: str = ""  #: address that logs in, with the token; "" if it was not requested, or there is no token

@@ -403,6 +403,7 @@ class MasterInfo(Struct, frozen=True):
     #: "required"; "insecure"; until `tiflow cluster require-auth`, "optional" or "old certificate"
     auth: str = ""
     leaders: tuple[tuple[int, str, Millis], ...] = ()  #: (term, name, time) of the last leaders that it has followed
+    leader_contact_ms: Millis | None = None  #: time since it heard from a leader; None if unknown
 
     @property
     def reachable(self) -> bool:

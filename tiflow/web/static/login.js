@@ -3,13 +3,13 @@ import { html, useEffect, useState } from "./vendor/preact.js";
 import { logIn } from "./api.js";
 import { capital } from "./format.js";
 import { refusal } from "./live.js";
-import { route, sessionKey } from "./route.js";
+import { href, route, sessionKey } from "./route.js";
 import { Command, Note } from "./ui.js";
 
 const Sources = () =>
   html`<dl>
     <dt>On your own machine</dt>
-    <dd>Open the dashboard address that <code>tiflow dev</code> has printed.</dd>
+    <dd>Run <code>tiflow ui</code>, or open the address that <code>tiflow dev</code> has printed.</dd>
     <dt>In a new cluster</dt>
     <dd>Each master has a token in the file <code>admin-token</code> in its data directory.</dd>
     <dt>From an administrator</dt>
@@ -25,7 +25,8 @@ export default function Login({ cluster }) {
   };
   useEffect(() => {
     if (page !== "login") return;
-    history.replaceState(null, "", "#/"); // the token must not stay in the address
+    // the token must not stay in the address
+    history.replaceState(null, "", query.job ? href("jobs", query.job) : "#/");
     if (query.token) attempt(query.token);
   }, [query]);
   const submit = (event) => {

@@ -1,7 +1,7 @@
 // Is the cluster healthy, is work going through, and what needs attention?
 import { html, useEffect } from "../vendor/preact.js";
 import { hasRole, overview, pathOf, useData } from "../api.js";
-import { duration, number, percent, plural, sum, timeOfDay } from "../format.js";
+import { capital, duration, number, percent, plural, sum, timeOfDay } from "../format.js";
 import { href } from "../route.js";
 import {
   Bar,
@@ -29,7 +29,7 @@ function Reason({ kind, state, reason, error }) {
   const namesGroup = state === "waiting" && !reason.startsWith("main:");
   const addsError = error && !reason.includes(error.example);
   return html`<p>
-    ${kind === "executor" && "Executor: "}
+    ${kind !== "job" && `${capital(kind)}: `}
     ${namesGroup && `${reason.split(":")[0]}: `}
     ${shortReason(reason)}
     ${addsError && html`; ${number(error.count)} × <code title=${error.example}>${error.message}</code>`}
@@ -40,7 +40,8 @@ function Problem({ kind, name, state, reason, at_ms }) {
   const hasErrors = state.startsWith("fail");
   const answer = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {});
   const verb = kind === "job" ? "Explain" : "Inspect";
-  const target = href(`${kind}s`, name, { tab: hasErrors ? "errors" : "" });
+  const tab = hasErrors ? "errors" : "";
+  const target = kind === "schedule" ? href("schedules", "", { q: name }) : href(`${kind}s`, name, { tab });
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
     <${Reason} kind=${kind} state=${state} reason=${reason} error=${answer.data?.errors[0]} />
@@ -51,8 +52,8 @@ function Problem({ kind, name, state, reason, at_ms }) {
 
 /** A link to all that have a problem of this state. */
 function More({ state }) {
-  const page = state === "gone" || state === "unhealthy" ? "executors" : "jobs";
-  const target = href(page, "", { state: state === "failing" ? "running" : state });
+  const page = { gone: "executors", unhealthy: "executors", blocked: "schedules" }[state] ?? "jobs";
+  const target = href(page, "", { state: { failing: "running", blocked: "" }[state] ?? state });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
 
@@ -184,6 +185,6 @@ export default function Overview() {
     if (overview.state.peek().data) overview.loadIn();
     return () => (overview.topics = []);
   }, []);
-  return html`<${Heading} title="Overview" command="tiflow cluster status" />
+  return html`<${Heading} title="Overview" command="tiflow status" />
     ${loaded(overview.state.value, (data) => html`<${Sections} data=${data} />`)}`;
 }

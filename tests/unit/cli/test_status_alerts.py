@@ -1,0 +1,54 @@
+"""The alerts of `tiflow status`, and how it shows many of them."""
+
+import pytest
+from msgspec.structs import replace
+
+from tiflow.cli import status
+from tiflow.spec.alerts import alerts_of
+from tiflow.spec.overview import ClusterOverview, Problem, Throughput
+from tiflow.spec.views import HoldInfo, MasterInfo, MetadataInfo
+
+MASTERS = tuple(
+    MasterInfo(f"m{at}", f"h{at}:1", role="follower" if at else "leader", version="2.0", format=5) for at in range(5)
+)
+HEALTHY = ClusterOverview(
+    *(0, (), (), Throughput(0, 1, (), (), None), {}, {"alive": 1}, {}, 0, MetadataInfo("available"), ""),
+    format=5,
+    versions={"2.0": 1},
+    masters=MASTERS,
+    answered_by="m0",
+    stale=False,
+    age_ms=0,
+)
+NOBODY = {"alive": 0, "draining": 0, "drained": 0}
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"masters": (*MASTERS[:4], MasterInfo("m4", role="unreachable"))}, "needs 3 of m0, m1, m2, m3"),
+        ({"masters": (*MASTERS[:4], replace(MASTERS[4], term=1))}, "critical no leader"),
+        ({"stale": True}, "critical the leader does not answer"),
+        ({"executors": NOBODY}, "warning no executor is alive tiflow executor --join h0:1,"),
+        ({"executors": NOBODY | {"drained": 1}, "tasks_waiting": 3}, "critical all executors are drained"),
+        ({"metadata": MetadataInfo("unavailable", error="refused")}, "warning the metadata database is down"),
+        ({"metadata": MetadataInfo(backup_error="no space")}, "warning the last backup failed: no space"),
+        ({"format": 4}, "info upgrade to format 5, not finalized tiflow cluster finalize-upgrade"),
+        ({"hold": HoldInfo(9, unconfirmed=("e1",))}, "9 s without a leader; not confirmed by e1"),
+        ({"versions": {"2.0": 1, "1.0": 7}}, "masters (2.0): 7 on 1.0"),
+        ({"problems": (Problem("schedule", "s", "blocked", "why"),)}, "s cannot start: why tiflow schedule get s"),
+    ],
+)
+def test_each_trouble_has_one_alert(changes: dict, expected: str):
+    assert alerts_of(HEALTHY) == ()
+    (alert,) = alerts_of(replace(HEALTHY, **changes))
+    assert expected in f"{alert.level} {alert.text} {alert.command}"
+
+
+def test_many_alerts_of_one_topic_do_not_hide_another(capsys: pytest.CaptureFixture[str]):
+    problems = (*(Problem("executor", f"e{at}", "gone", "") for at in range(9)), Problem("job", "j", "failed", ""))
+
+    status._show_alerts(alerts_of(replace(HEALTHY, problems=problems)))
+
+    output = capsys.readouterr().out
+    assert "tiflow job errors j\n  and 4 more: tiflow status -o wide" in output
