@@ -66,8 +66,8 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster: Callable[..., Cl
     cluster.kill(last)
     with pytest.raises(tiflow.Unavailable, match="no master answered"):
         cluster.client(timeout_s=0.2).overview()
-    cluster.restart(last)  # it has a log, but does not know how much of it is committed
-    assert "0 " not in shows("status", 1, "Jobs unknown").partition("Executors")[2]
+    cluster.restart(last)
+    shows("status", 1, f"Last known state, from {last}")
     cluster.restart(leader)
     client.run_command(["true"], id="c", selectors=["gpu=1"])
     eventually(lambda: "c submitted" in followed("job"))

@@ -25,7 +25,7 @@ def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: s
         raise FailedPrecondition("no master that answers has a dashboard; start one with --http-addr HOST:10250")
     problems = []
     # browsers keep a session for each address, so the order does not depend on the leader
-    for master in serving:
+    for master in sorted(serving, key=lambda one: not channel.trusts(one.address)):
         host, port = parse_address(master.http_address, "http-addr")
         own, used = (parse_address(one, "address")[0] for one in (master.address, channel.preferred))
         if is_loopback(host) and not is_loopback(own) and not _is_this_machine(own):
@@ -42,8 +42,9 @@ def find_dashboard(channel: MasterChannel, masters: Sequence[MasterInfo], job: s
                 continue
             base = f"{'https' if channel.tls else 'http'}://{address}/"
             # as for all calls, a token is sent only with TLS or on loopback
-            header = dict(channel.metadata(channel.preferred)).get(AUTHORIZATION) if with_token else None
-            token = str(header).removeprefix("Bearer ") if header and (channel.tls or is_loopback(name)) else ""
+            is_safe = channel.trusts(master.address) and (channel.uses_tls or is_loopback(name))
+            header = dict(channel.metadata(channel.preferred)).get(AUTHORIZATION, "") if with_token else ""
+            token = str(header).removeprefix("Bearer ") if is_safe else ""
             url = f"{base}#/jobs/{quote(job, '')}" if job else base
             return Dashboard(master.name, url, token and login_url(base, token, job))
     raise Unavailable(f"no dashboard can be reached from this machine: {'; '.join(problems)}")
