@@ -3,8 +3,6 @@
 import time
 from typing import Protocol
 
-OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
-
 
 class Clock(Protocol):
     def now_ms(self) -> int:
@@ -20,8 +18,3 @@ def proven_offset_ms(least_ms: float, most_ms: float) -> int:
     """Return the value nearest to 0 between the bounds of a measured clock difference. The bounds are a round trip
     apart, so a slow answer never looks like a wrong clock."""
     return round(min(max(0, least_ms), most_ms))
-
-
-def show_offset(offset_ms: int) -> str:
-    """Return, for example, "3.2 s ahead of"."""
-    return f"{abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"

@@ -9,6 +9,7 @@ from typing import Any
 from tiflow.errors import InvalidArgument
 
 DEFAULT_ADDRESS = "127.0.0.1:10240"  #: of a master
+OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
@@ -51,6 +52,11 @@ def show_bytes(size: int) -> str:
         if size and size % _UNITS_BYTES[unit] == 0:
             return f"{size // _UNITS_BYTES[unit]}{unit}"
     return f"{size}B"
+
+
+def show_offset(offset_ms: int) -> str:
+    """Return, for example, "3.2 s ahead of"."""
+    return f"{abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"
 
 
 def show_duration(duration_ms: int) -> str:

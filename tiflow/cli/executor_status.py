@@ -163,7 +163,7 @@ def _conditions(info: "ExecutorInfo") -> dict[str, str]:
 
 
 def _fields(info: "ExecutorInfo") -> list[tuple[str, object]]:
-    from tiflow.clock import show_offset
+    from tiflow.values import show_offset
 
     is_up, offset_ms = info.state != "gone", info.clock_offset_ms
     resources = [

@@ -15,11 +15,12 @@ import grpc
 import structlog
 from msgspec import Struct
 
-from tiflow.clock import OFFSET_MS_MAX, Clock, proven_offset_ms
+from tiflow.clock import Clock, proven_offset_ms
 from tiflow.errors import TiflowError
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
+from tiflow.values import OFFSET_MS_MAX
 
 INTERVAL_S = 2.0
 FOLLOWER_INTERVAL_S = 10.0  #: a follower decides nothing by its clock, and compares at once when it is elected

@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator, Iterable
 
 import structlog
 
-from tiflow.clock import OFFSET_MS_MAX
 from tiflow.master.turns import Turns
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.model import Placement
 from tiflow.sched.tasks import runs
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX
+from tiflow.values import OFFSET_MS_MAX
 
 OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from tiflow.clock import OFFSET_MS_MAX, show_offset
 from tiflow.terminal import size
+from tiflow.values import OFFSET_MS_MAX, show_offset
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
