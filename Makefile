@@ -167,6 +167,10 @@ bench-scale: engine  ## Measure masters with up to a million jobs and 1,000 exec
 bench-web: engine  ## Measure the REST API, metrics and streams against their goals (BENCH_ARGS)
 	$(PY) -m tests.bench.web $(BENCH_ARGS)
 
+.PHONY: bench-cli
+bench-cli: engine  ## Measure the CPU time of each command against its goal of 0.25 s, with and without TLS
+	$(PY) -m tests.bench.bench_cli
+
 .PHONY: bench-access
 bench-access: engine  ## Measure what authentication and authorization cost per call
 	$(PY) -m tests.bench.bench_access

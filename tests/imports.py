@@ -31,7 +31,7 @@ EXECUTOR = f"""{_QUIET}; {AGENT}
 import tiflow.cli.main, tiflow.cli.executor
 """
 CLIENT = f"""{_QUIET}
-import grpc._channel, rich.console, rich.progress, rich.table
+import grpc._channel, tiflow.client.submission, tiflow.rpc.tiflow_pb2_grpc
 import tiflow.cli.main, tiflow.cli.cluster, tiflow.cli.job, tiflow.client.client, tiflow.spec.job_file
 """
 

@@ -461,12 +461,16 @@ class Cluster:
             run = partial(subprocess.run, [sys.executable, *program], capture_output=True, text=True, input=input)
         done = run(
             cwd=self.directory,
-            env=self._env | {"TIFLOW_MASTER_ADDRS": self.master_addrs} | self._tls_environment(),
+            env=self._env | self.client_environment(),
             timeout=timeout_s * SLOWDOWN,
         )
         output = f"tiflow {' '.join(args)} ended with {done.returncode}\n{done.stdout}\n{done.stderr}"
         assert not check or done.returncode == 0, output
         return done
+
+    def client_environment(self) -> dict[str, str]:
+        """Return the variables with which commands use this cluster."""
+        return {"TIFLOW_MASTER_ADDRS": self.master_addrs} | self._tls_environment()
 
     def client(self, **options: Any) -> tiflow.Client:
         """Return a new client. It is closed when the cluster stops."""

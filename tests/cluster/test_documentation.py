@@ -112,7 +112,8 @@ def test_the_examples_of_a_page_work(page: Path, cluster: Cluster, stack: ExitSt
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_all_commands_of_a_page_exist(page: Path):
     """Also those that need other machines: their names and options."""
-    text = "\n".join(block.text for block in blocks(page) if block.kind in ("shell", "console"))
+    texts = [block.text for block in blocks(page) if block.kind in ("shell", "console")]
+    text = "\n".join("\n".join(re.findall(r"^\$ ((?:.*\\\n)*.*)", one, re.MULTILINE)) or one for one in texts)
     for line in re.split(r"&&|\n", text.replace("\\\n", " ")):
         words = shlex.split(line, comments=True)
         if words[:1] == ["make"]:

@@ -8,6 +8,7 @@ import click
 from tiflow.cli.backup import backup, restore
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
+from tiflow.cli.names import MASTER
 from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
 from tiflow.spec.health import diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
@@ -62,7 +63,7 @@ def status() -> int:
 
 
 @raft.command()
-@click.argument("to", required=False, default="", metavar="[MASTER]")
+@click.argument("to", required=False, default="", metavar="[MASTER]", type=MASTER)
 def transfer(to: str) -> None:
     """Transfer the leadership to another master.
 

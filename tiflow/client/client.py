@@ -45,7 +45,6 @@ from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
-from tiflow.spec.sources import with_items
 from tiflow.spec.views import JobInfo
 from tiflow.startup import Deferred
 from tiflow.values import parse_addresses
@@ -53,11 +52,12 @@ from tiflow.values import parse_addresses
 if TYPE_CHECKING:
     from tiflow.client import submission
     from tiflow.client.pool import PoolExecutor
-    from tiflow.spec import job_file
+    from tiflow.spec import job_file, sources
     from tiflow.spec.python import reducers
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
     job_file = Deferred("tiflow.spec.job_file")
+    sources = Deferred("tiflow.spec.sources")
     reducers = Deferred("tiflow.spec.python.reducers")
 
 ROUND_PAUSE_S_MAX = 2.0  #: longest pause of `as_completed`, which is reached with 1,000 jobs
@@ -202,7 +202,7 @@ class Client(JobMethods):
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
-        spec = with_items(in_project(spec, project, self.project))
+        spec = sources.with_items(in_project(spec, project, self.project))
         while not spec.id:
             with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
                 return self._submit(replace(spec, id=ids.new_id(self._rng, self._clock.now_ms())), from_job)
@@ -227,7 +227,7 @@ class Client(JobMethods):
             InvalidArgument, AlreadyExists, ResourceExhausted: See `submit`.
         """
         check_type("spec", spec, JobSpec)
-        spec = with_items(in_project(spec, project, self.project))
+        spec = sources.with_items(in_project(spec, project, self.project))
         spec = replace(spec, id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
         submission.check(spec)
         return self._masters.call(api.CheckJob(spec))

@@ -83,7 +83,7 @@ def _table(state: State, items: Sequence[Any], selected: int | None) -> list[Lin
 
 def _tabs(state: State) -> Line:
     line = [
-        Span(f"[{number} {view}]", "accent") if view == state.view else Span(f" {number} {view} ", "dim")
+        Span(f"[{number}:{view}]", "accent") if view == state.view else Span(f" {number}:{view} ", "dim")
         for number, view in enumerate(VIEWS, 1)
     ]
     line += [Span(f"  /{state.listing.filter}", "warn")] if state.listing.filter else []
