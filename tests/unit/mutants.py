@@ -30,6 +30,7 @@ TESTS = tuple(
         "pools",
         "specs",
         "plan",
+        "parking",
         "candidates",
         "machine",
     )
@@ -327,7 +328,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan.py", "for priority in sorted(queues, reverse=True)", "for priority in sorted(queues)"),
     ("candidates.py", "min(_slots_or_backlog(top, pack), share_max, left)", "min(max(1, -top[1]), share_max, left)"),
     ("plan.py", "share = max(1, left // self._count)", "share = left"),
-    ("plan.py", "    if len(queue) <= min(budget, PLACES_MAX):\n", "    if True:\n"),
+    ("plan.py", "    if ends[-1] <= min(budget, PLACES_MAX):\n", "    if True:\n"),
     ("plan.py", "min(count, state.limits.placement_tasks_max)", "count"),
     # views
     ("views.py", "waits = placement.left & ~placement.started", "waits = placement.left"),

@@ -105,17 +105,29 @@ def secret_sources(job: Job, group: Group) -> dict[str, str]:
 def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
     """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
     keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
+    if not (name := awaited_secret(state, job, group, keys)):
+        return ""
+    if (secret := state.access.secrets.get(name)) is None:
+        return _not_found(name)
+    return (
+        f"secret {name}: no running master has its key; start the one that has, copy "
+        f"secret-keys/{secret.key_id} into the data directory of one, or run "
+        f"`tiflow secret put {name}` again"
+    )
+
+
+def awaited_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+    """Return the name of the secret that `missing_secret` reports, or ""."""
     for name in secret_sources(job, group).values():
-        if name.startswith(f"{job.spec.project}/"):
-            if (secret := state.access.secrets.get(name)) is None:
-                return _not_found(name)
-            if keys is not None and secret.key_id not in keys:
-                return (
-                    f"secret {name}: no running master has its key; start the one that has, copy "
-                    f"secret-keys/{secret.key_id} into the data directory of one, or run "
-                    f"`tiflow secret put {name}` again"
-                )
+        if name.startswith(f"{job.spec.project}/") and not is_usable(state, name, keys):
+            return name
     return ""
+
+
+def is_usable(state: State, name: str, keys: Container[str] | None) -> bool:
+    """Whether a secret exists, and the leader has its key."""
+    secret = state.access.secrets.get(name)
+    return secret is not None and (keys is None or secret.key_id in keys)
 
 
 def _not_found(name: str) -> str:

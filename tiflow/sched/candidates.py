@@ -165,7 +165,7 @@ class Candidates:
     """All rooms of a plan, with the candidates for each constraint.
 
     Attributes:
-        tested: Number of labels that were compared with selectors so far.
+        tested: Number of labels and capacities that were compared with requirements so far.
     """
 
     def __init__(self, rooms: list[Room], steps: int = UNLIMITED) -> None:
@@ -215,6 +215,12 @@ class Candidates:
         """Whether any executor apart from those with these uids would fit if it had a free slot."""
         rooms = (self._rooms[i] for i in self._matching(constraint))
         return any(room.executor.uid not in uids and _has_capacity(room.executor, constraint.needs) for room in rooms)
+
+    def suitable(self, selectors: tuple[Selector, ...], needs: Needs) -> frozenset[str]:
+        """Return the uids of the executors that would fit if they were idle."""
+        executors = [self._rooms[i].executor for i in self._matching(Constraint(selectors, needs, 0, pack=False))]
+        self.tested += len(executors)
+        return frozenset(executor.uid for executor in executors if _has_capacity(executor, needs))
 
     def _heap_for(self, constraint: Constraint) -> "_RoomHeap":
         found = self._heaps.get(constraint)

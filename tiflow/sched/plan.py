@@ -15,7 +15,7 @@ less than its share of slots, executors with the missing number of slots get no 
 lower priority; their slots become free after about 100 ms. No backlog is placed behind a long task, either.
 """
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import accumulate, islice
@@ -38,13 +38,14 @@ from tiflow.sched.candidates import (
 from tiflow.sched.commands import Place
 from tiflow.sched.lost_tasks import LostTasks
 from tiflow.sched.model import Executor, Group, Job, Retry, group_spec
-from tiflow.sched.plan_budget import STEPS_MAX, Looks, Walk
-from tiflow.sched.room import UNLIMITED, Needs
+from tiflow.sched.parking import PlanParking, rotated
+from tiflow.sched.plan_budget import LOOKS_MAX, PASSED_PER_LOOK, STEPS_MAX, Looks, Walk
+from tiflow.sched.room import UNLIMITED
 from tiflow.sched.shares import fair_shares
 from tiflow.sched.state import State
-from tiflow.sched.tables import GroupKey
+from tiflow.sched.tables import GroupKey, QueueKey
 from tiflow.sched.tasks import fresh_runs
-from tiflow.spec.model import GroupSpec, Millis, Selector
+from tiflow.spec.model import GroupSpec, Millis
 
 PLACES_MAX = 100  #: approximate number of places per plan; planning and applying them takes up to 4 ms each
 SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers for backlogs
@@ -65,8 +66,8 @@ def plan(
     """Return the places of all tasks that can be placed now.
 
     The plan depends only on the arguments, including the content of `looks`. It costs O(executors + jobs with waiting
-    or running tasks + places), and stops at PLACES_MAX places. So apply the plan and plan again, until a plan is
-    empty.
+    or running tasks that are not parked + places), and stops at PLACES_MAX places. So apply the plan and plan again,
+    until a plan is empty.
 
     Args:
         state: Read-only.
@@ -132,10 +133,11 @@ class _Planner:
         self._depth = depth
         self._rooms = rooms(state, targets, ending)
         self._looks = looks or Looks(cost_max=UNLIMITED)
-        self._candidates = Candidates(self._rooms, UNLIMITED if looks is None else STEPS_MAX)
+        steps = UNLIMITED if looks is None else STEPS_MAX
+        self._candidates = Candidates(self._rooms, steps)
+        self._parking = PlanParking(self._looks.parking, state, now_ms, keys, self._rooms, steps)
         self._lost = LostTasks(state, now_ms, self._candidates.has_another)
         self._any_failed_look = False  #: whether a look has led to no placement
-        self._full_kinds: set[_Kind] = set()  #: kinds of tasks without a free slot; never iterated
         self._left = budget
         self._slots = sum(state.executors[uid].slots for uid in targets if uid in state.executors)
         self._size = _Size()
@@ -149,23 +151,22 @@ class _Planner:
         slots = sum(room.slots for room in self._rooms)
         queues = self._state.queues
         used = self._used() if any(len(projects) > 1 for projects in queues.values()) else {}
-        cost_max = self._looks.begin(sum(map(len, queues.values())))
+        cost_max = self._looks.begin(self._state, self._now_ms, self._keys)
         walks = []
         for priority in sorted(queues, reverse=True):
             if slots <= 0:
                 break
             by_project = {}
             for name, queue in queues[priority].items():
-                at = self._looks.position((priority, name))
-                uids = _job_order(self._state, queue, slots) if at is None else _rotate(queue, bisect_left(queue, at))
-                walk = Walk((priority, name), uids, cost_max)
+                walk, count = self._walk((priority, name), queue, slots, cost_max)
                 walks.append(walk)
-                by_project[name] = _ProjectJobs(self._tasks_of, self._scan(walk), len(uids))
+                by_project[name] = _ProjectJobs(self._tasks_of, self._scan(walk), count)
             slots -= self._distribute(by_project, used, slots, backlog=False)
         for walk in walks:
             self._looks.end(walk)
 
     def end(self) -> None:
+        self._parking.end()
         self._looks.end_plan(finished=self._candidates.finished)
 
     def fill_backlogs(self) -> None:
@@ -191,34 +192,31 @@ class _Planner:
             }
             self._distribute(by_project, {}, room, backlog=True)
 
+    def _walk(self, key: QueueKey, queue: list[int], slots: int, cost_max: int) -> tuple[Walk, int]:
+        """Return the scan of a queue, and the number of jobs that share the slots."""
+        lists = self._parking.open_lists(key, queue)
+        count = sum(map(len, lists.values()))
+        # if many parked jobs had turns, the job behind them would be the first in nearly each plan
+        sharing = list(lists.values()) if len(queue) - count > LOOKS_MAX else [queue]
+        first = self._looks.position(key)
+        if first is None:
+            first = _first_job(self._state, sharing, slots)
+        return Walk(key, self._parking.in_order(lists, first), count, cost_max), max(1, sum(map(len, sharing)))
+
     def _scan(self, walk: Walk) -> Iterator[int]:
         """Yield the jobs of a queue that may get a slot, until the limit of the scan is reached."""
-        for uid in walk.uids:
-            if walk.exhausted:
-                return
+        while not walk.exhausted and (uid := next(walk.uids, None)) is not None:
             walk.seen += 1
-            if self._any_failed_look and self._has_no_slot(uid):
-                walk.add_skip()
-                continue
-            tested = self._candidates.tested
-            yield uid
-            job_tasks = self._tasks_of(uid)
-            if not job_tasks.allocated:
+            tested = self._candidates.tested + self._parking.tested
+            cost, is_parked = 1, self._any_failed_look and self._parking.park(walk.key, uid)
+            if not is_parked:
+                yield uid
+                if self._tasks_of(uid).allocated:
+                    continue
+                cost, is_parked = PASSED_PER_LOOK, not self._any_failed_look and self._parking.park(walk.key, uid)
                 self._any_failed_look = True
-                walk.add_look(self._candidates.tested - tested)
-                self._full_kinds.update(_kind(tasks.spec) for tasks in job_tasks.full_groups(self._candidates))
-
-    def _has_no_slot(self, uid: int) -> bool:
-        """Whether it is certain that no task of the job can get a slot in this plan."""
-        state = self._state
-        for name in state.waiting[uid]:
-            key = (uid, name)
-            group = state.groups[key]
-            due = state.due.get(key)
-            ready = group.fresh or (due and due[0][0] <= self._now_ms)
-            if ready and _kind(state.spec_of(group)) not in self._full_kinds:
-                return False
-        return True
+            walk.parked += is_parked
+            walk.add_cost(cost, self._candidates.tested + self._parking.tested - tested)
 
     def _distribute(
         self, by_project: "dict[str, _ProjectJobs]", used: dict[str, float], count: int, *, backlog: bool
@@ -256,7 +254,10 @@ class _Planner:
     def _sample(self, queue: list[int]) -> Sequence[int]:
         queues = sum(map(len, self._state.queues.values()))
         count = max(1, min(SOME_JOBS, SOME_JOBS_IN_ALL // queues))
-        return _job_order(self._state, queue, count)[:count]
+        if len(queue) <= count:
+            return queue
+        uids = islice(rotated(queue, _first_job(self._state, [queue], count)), count)
+        return [uid for uid in uids if not self._looks.parking.fits_nowhere(uid)]
 
     def _tasks_of(self, uid: int) -> "_JobTasks":
         job_tasks = self._by_job.get(uid)
@@ -296,14 +297,6 @@ class _Planner:
                     demands[demand.constraint] = (demand, known + min(lacks, waiting))
         for demand, count in demands.values():
             self._candidates.reserve(demand, count)
-
-
-#: the requirements that decide whether a task can get a slot
-_Kind: TypeAlias = tuple[tuple[Selector, ...], Needs, str]
-
-
-def _kind(spec: GroupSpec) -> _Kind:
-    return spec.selectors, tuple(spec.resources.items()), spec.placement.strategy
 
 
 # ---- waiting tasks
@@ -389,10 +382,6 @@ class _JobTasks:
     @property
     def allocated(self) -> int:
         return sum(tasks.allocated for tasks in self._groups)
-
-    def full_groups(self, candidates: Candidates) -> "list[_GroupTasks]":
-        """Return the groups for which there is no free slot."""
-        return [tasks for tasks in self._groups if not candidates.fits(tasks.demand)]
 
     def place(self, candidates: Candidates, quota: int, *, backlog: bool) -> int:
         """Allocate room for up to `quota` tasks. Return their number; if it is lower, no more can be placed."""
@@ -511,20 +500,19 @@ def _position(group: Group) -> int:
 # ---- shares
 
 
-def _job_order(state: State, queue: list[int], budget: int) -> list[int]:
-    """Return the jobs in the order in which they are served.
+def _first_job(state: State, lists: list[list[int]], budget: int) -> int:
+    """Return the uid from which on the jobs of these lists are served, in the order of submission.
 
-    This is the order of submission, unless there are too many jobs for this plan. Then each plan starts at another
-    job, because otherwise the first jobs would take every slot that becomes free. Multiples of the golden ratio are
-    distributed evenly, whatever the difference between the numbers of two plans.
+    It is 0, unless there are too many jobs for this plan. Then each plan starts at another job, because otherwise the
+    first jobs would take every slot that becomes free. Multiples of the golden ratio are distributed evenly, whatever
+    the difference between the numbers of two plans.
     """
-    if len(queue) <= min(budget, PLACES_MAX):
-        return queue
-    return _rotate(queue, _varying_number(state, len(queue)))
-
-
-def _rotate(queue: list[int], start: int) -> list[int]:
-    return queue[start:] + queue[:start]
+    ends = list(accumulate(map(len, lists)))
+    if ends[-1] <= min(budget, PLACES_MAX):
+        return 0
+    position = _varying_number(state, ends[-1])
+    at = bisect_right(ends, position)
+    return lists[at][position - ends[at]]
 
 
 def _varying_number(state: State, count: int) -> int:

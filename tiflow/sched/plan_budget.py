@@ -2,45 +2,47 @@
 
 Such a job, for which no executor is suitable or no retry is due, costs a *look*. A hundred thousand of them would
 block the leader for seconds in each plan. So a plan looks at some of them, and the next plan continues where it
-stopped. Jobs with the same requirements as one that got no slot are skipped, which costs almost nothing.
+stopped. Most such jobs are parked without a look, which costs much less, and later plans do not scan them; see
+`parking`.
 """
 
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Container, Iterator
 
 from msgspec import Struct
 
+from tiflow.sched.parking import Parking
+from tiflow.sched.state import State
+from tiflow.sched.tables import QueueKey
+from tiflow.spec.model import Millis
+
 LOOKS_MAX = 60  #: looks per plan that lead to no placement, over all queues: about 3 ms
-PASSED_PER_LOOK = 20  #: skipped jobs that cost as much as one look
+PASSED_PER_LOOK = 4  #: parked jobs that cost as much as one look
 TESTS_PER_LOOK = 50  #: tests of a label against a selector that cost as much as one look
 STEPS_MAX = 500_000  #: steps per plan for regular expressions whose result is not cached, see `selectors`: 10 ms
 UNFINISHED_MAX = 200  #: successive plans that used all these steps; more mean that the cache is too small
-
-QueueKey: TypeAlias = tuple[int, str]  #: priority, project
 
 
 class Walk(Struct):
     """The scan of a queue in a plan."""
 
     key: QueueKey
-    uids: Sequence[int]
-    left: int  #: remaining cost that the scan may have, in skipped jobs
+    uids: Iterator[int]
+    count: int  #: number of jobs to scan, or more
+    left: int  #: remaining cost that the scan may have, in parked jobs
     seen: int = 0  #: number of scanned jobs
+    parked: int = 0  #: number of these that were parked
 
     @property
     def exhausted(self) -> bool:
         return self.left <= 0
 
-    def add_skip(self) -> None:
-        self.left -= 1
-
-    def add_look(self, tested: int) -> None:
-        """Count a look that led to no placement. `tested`: number of label tests."""
-        self.left -= PASSED_PER_LOOK + tested * PASSED_PER_LOOK // TESTS_PER_LOOK
+    def add_cost(self, cost: int, tested: int) -> None:
+        """Count a job that got no slot. `tested`: number of tests of labels."""
+        self.left -= cost + tested * PASSED_PER_LOOK // TESTS_PER_LOOK
 
 
 class Looks:
-    """The positions at which the next plan continues. The caller keeps the object between plans.
+    """The parked jobs, and the positions at which the next plan continues. The caller keeps the object between plans.
 
     Attributes:
         cut: Whether there are jobs that the last plans did not reach: plan again, even if nothing was placed.
@@ -48,14 +50,18 @@ class Looks:
 
     def __init__(self, cost_max: int = LOOKS_MAX * PASSED_PER_LOOK) -> None:
         self.cut = False
+        self.parking = Parking()
         self._cost_max = cost_max
         self._unfinished = 0  #: successive unfinished plans
         self._positions: dict[QueueKey, int] = {}  #: uid of the job to continue with
-        self._seen: dict[QueueKey, int] = {}  #: jobs that were scanned since the last complete round
+        self._seen: dict[QueueKey, int] = {}  #: jobs that were scanned and not parked since the last complete round
 
-    def begin(self, queues: int) -> int:
-        """Begin a plan over this many queues. Return the maximum cost of each scan."""
+    def begin(self, state: State, now_ms: Millis, keys: Container[str] | None) -> int:
+        """Begin a plan. Return the maximum cost of each scan."""
         self.cut = False
+        if self.parking.update(state, now_ms, keys):
+            self._seen.clear()
+        queues = sum(map(len, state.queues.values()))
         return max(PASSED_PER_LOOK, self._cost_max // max(1, queues))
 
     def position(self, key: QueueKey) -> int | None:
@@ -70,12 +76,14 @@ class Looks:
     def end(self, walk: Walk) -> None:
         """End the scan of a queue, and store where to continue."""
         key = walk.key
-        if walk.seen == len(walk.uids):
+        if not (walk.exhausted or key in self._positions):
+            return
+        if (following := next(walk.uids, None)) is None:
             self._positions.pop(key, None)
             self._seen.pop(key, None)
-        elif walk.exhausted or key in self._positions:
-            self._positions[key] = walk.uids[walk.seen]
-            seen = self._seen.get(key, 0) + walk.seen
-            complete = seen >= len(walk.uids)
-            self._seen[key] = 0 if complete else seen
-            self.cut = self.cut or (walk.exhausted and not complete)
+            return
+        self._positions[key] = following
+        seen = self._seen.get(key, 0) + walk.seen - walk.parked
+        complete = seen >= walk.count - walk.parked
+        self._seen[key] = 0 if complete else seen
+        self.cut = self.cut or (walk.exhausted and not complete)

@@ -69,6 +69,8 @@ class State(Tables):
             self._write_placement(id, placement)
         for key, group in draft.groups.items():
             self._write_group(key, replace(group, mod_revision=revision))
+        for uid in dict.fromkeys([key[0] for key in draft.groups] + [key[0] for key in draft.retries]):
+            self._note_queue_change(uid)
         self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
         self.ended.update(draft.ended)
         if draft.retried:
@@ -382,6 +384,11 @@ class State(Tables):
                 del projects[spec.project]
                 if not projects:
                     del self.queues[spec.priority]
+
+    def _note_queue_change(self, uid: int) -> None:
+        spec = self.jobs[self.job_ids[uid]].spec
+        self.queue_changes.append(((spec.priority, spec.project), uid))
+        self.queue_changes_total += 1
 
     def _drop_groups(self, uid: int, names: list[str]) -> None:
         """Delete ended groups of a job, and their rows."""

@@ -5,6 +5,7 @@ so iteration is the same on every replica. Indexes are not in snapshots.
 """
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Any, Self, TypeAlias, TypeVar
@@ -45,6 +46,8 @@ from tiflow.sched.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
 
 GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
+QueueKey: TypeAlias = tuple[int, str]  #: priority, project
+QUEUE_CHANGES_MAX = 10_000
 ChunkKey: TypeAlias = tuple[int, str, int]  #: job uid, group name, number of the chunk
 
 
@@ -276,6 +279,9 @@ class Tables:
         self.queues: dict[int, dict[str, list[int]]] = {}
         self.usage: dict[str, Usage] = {}  #: by project
         self.waiting: dict[int, dict[str, None]] = {}  #: by job uid: names of groups with tasks that can be placed
+        #: the last jobs whose groups or retries were written, and their number in all; differs between masters
+        self.queue_changes: deque[tuple[QueueKey, int]] = deque(maxlen=QUEUE_CHANGES_MAX)
+        self.queue_changes_total = 0
         self.alarms: list[Millis] = []  #: heap of the times after `now_ms` at which retries are due, rounded up
         self.alarm_set: set[Millis] = set()  #: the same times; never iterated, because the order of a set varies
         self.deadlines: list[tuple[Millis, int]] = []  #: heap of (at_ms, job uid); any but the first may be stale

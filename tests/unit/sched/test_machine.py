@@ -100,6 +100,16 @@ class MachineTest(Rules):
             raise AssertionError("the plans never end")
         assert not plan(state, now_ms, targets)
 
+    parked: tuple[State, Looks] | None = None
+
+    @invariant()
+    def parked_jobs_do_not_change_a_plan(self) -> None:
+        state = self.machine.state
+        if self.parked is None or self.parked[0] is not state:
+            self.parked = state, Looks()
+        now_ms, targets = max(self.now_ms, state.now_ms), self.targets(0)
+        assert plan(state, now_ms, targets, looks=self.parked[1]) == plan(state, now_ms, targets)
+
     def without_backlog(self, reasons: dict[tuple[int, str], Explanation]) -> list[int]:
         """Return the jobs that may get no backlog although there is room, because members wait for slots."""
         members = [

@@ -5,15 +5,14 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched import plan as planning
 from tiflow.sched.commands import CancelJob, ExpireExecutor, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.duties import due, next_due_ms
 from tiflow.sched.explain import explain
 from tiflow.sched.model import Executor, Job
-from tiflow.sched.plan import _JobTasks, plan
+from tiflow.sched.plan import plan
 from tiflow.sched.plan_budget import PASSED_PER_LOOK, Looks
 from tiflow.sched.tasks import reusable_slots
-from tiflow.spec.model import Selector
+from tiflow.spec.model import PlacementPolicy, Selector
 
 
 @pytest.fixture
@@ -398,54 +397,32 @@ def plan_repeatedly(cluster: Cluster, looks: Looks, plans: int, **targets: int) 
     return found
 
 
-def test_a_plan_has_a_limit_of_futile_looks_and_the_next_one_continues(cluster, monkeypatch):
-    looked: list[int] = []
-    monkeypatch.setattr(
-        planning, "_JobTasks", lambda state, job, *args: looked.append(job.uid) or _JobTasks(state, job, *args)
-    )
-    jobs = unplaceable(cluster, 30)
+def test_a_plan_has_a_limit_of_futile_looks_and_the_next_one_continues(cluster):
+    unplaceable(cluster, 30)
     last = cluster.submit("last")
     cluster.register("a", slots=40)
-    looks = Looks(cost_max=4 * PASSED_PER_LOOK)
+    looks = Looks(cost_max=PASSED_PER_LOOK + 4)  # one look, and four jobs that are parked without one
 
-    for n in range(7):
+    for n in range(1, 7):
         assert plan_repeatedly(cluster, looks, 1, a=40) == []
         assert looks.cut
-        assert looked == [job.uid for job in jobs[4 * n : 4 * n + 4]]
-        looked.clear()
+        assert len(looks.parking.reasons) == 5 * n
 
     assert shares(plan_repeatedly(cluster, looks, 1, a=40)) == {last.uid: 1}
 
 
 def test_no_more_plans_are_needed_when_all_jobs_were_checked(cluster):
-    unplaceable(cluster, 30)
-    cluster.register("a", slots=1)
+    executor = cluster.register("a", slots=31)
+    for n in range(30):  # these cannot be parked, because a slot is free
+        cluster.place(cluster.submit(f"x{n}", count=2, placement=PlacementPolicy(max_per_executor=1)), executor, 0, 1)
     looks = Looks(cost_max=4 * PASSED_PER_LOOK)
 
     cuts = []
     for _ in range(8):
-        assert plan_repeatedly(cluster, looks, 1, a=1) == []
+        assert plan_repeatedly(cluster, looks, 1, a=31) == []
         cuts.append(looks.cut)
 
     assert cuts == [True] * 7 + [False]
-
-
-def test_jobs_with_the_same_requirements_as_one_without_a_slot_are_skipped(cluster):
-    for n in range(300):
-        cluster.submit(f"gpu{n}", resources={"gpu": 1})
-    last = cluster.submit("last")
-    cluster.register("a", slots=1)
-
-    assert shares(plan_repeatedly(cluster, Looks(cost_max=20 * PASSED_PER_LOOK), 1, a=1)) == {last.uid: 1}
-
-
-def test_jobs_whose_retries_are_not_due_are_skipped(cluster):
-    executor = cluster.register("a", slots=200)
-    for n in range(200):
-        cluster.event(cluster.place(cluster.submit(f"x{n}"), executor, 0, 1), "failed")
-    last = cluster.submit("last")
-
-    assert shares(plan_repeatedly(cluster, Looks(cost_max=12 * PASSED_PER_LOOK), 1, a=200)) == {last.uid: 1}
 
 
 def test_jobs_that_could_not_be_placed_before_get_their_turn_although_others_use_each_slot(cluster):
