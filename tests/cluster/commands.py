@@ -121,8 +121,8 @@ LINES = (
     Line("config use-context other", ContextInfo),
     Line("config list", list[ContextInfo]),
     Line("config view other", ContextInfo),
+    Line("--context other config current-context", ContextInfo),
     Line("config use-context --none", None),
-    Line("config current-context", ContextInfo | None),
     Line("config delete-context other", Deleted),
 )
 #: servers, and commands that work on the data of masters, on a database or on keys; their own tests run them

@@ -16,6 +16,7 @@ import pytest
 import tiflow.aio
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
 from tiflow.aio.cancel import Channel, Scope
+from tiflow.client.progress_bar import ProgressBar
 
 ONCE = tiflow.RetryPolicy(attempts=1)
 ENDLESS = ["sh", "-c", "echo started; exec sleep 1000"]
@@ -122,15 +123,17 @@ async def test_jobs_are_yielded_as_they_end(cluster: Cluster, module: Any, get: 
 
 @both_clients
 async def test_a_terminal_shows_a_bar_on_request(
-    cluster: Cluster, module: Any, get: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, module: Any, get: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    monkeypatch.setenv("COLUMNS", "100")
+    shown: list[str] = []
+    monkeypatch.setattr(ProgressBar, "show", lambda _, done, total, text: shown.append(f"{done}/{total} {text}"))
     client = module.Client(cluster.master_addrs)
     job = await get(client.run_command(["true"], count=3))
     for options in ({"progress": True}, {"progress": True, "timeout_s": 600}, {}):
         assert (await get(job.wait(**options))).state == "Finished"
-        assert ("100% 3 ok" in capsys.readouterr().err) == bool(options)
+        assert any(line.startswith("3/3 3 ok") for line in shown) == bool(options)
+        shown.clear()
     await get(client.close())
 
 

@@ -12,7 +12,7 @@ import yaml
 
 from tests.cluster import commands
 from tests.cluster.commands import LINES, OTHERS, prepared
-from tests.cluster.harness import Cluster
+from tests.cluster.harness import SLOWDOWN, Cluster
 from tests.ports import free_ports
 from tiflow.cli.main import cli, main
 
@@ -32,7 +32,9 @@ COMMANDS = dict(leaves())
 
 
 def name_of(text: str) -> str:
-    return max((name for name in COMMANDS if f"{text} ".startswith(f"{name} ")), key=len)
+    return max(
+        (name for name in COMMANDS if f"{text.removeprefix('--context other ')} ".startswith(f"{name} ")), key=len
+    )
 
 
 REMOTE = [line.text for line in LINES if line.stdin is None and not getattr(COMMANDS[name_of(line.text)], "local", 0)]
@@ -126,3 +128,16 @@ large = "cloudpickle cryptography google.protobuf re2 rich sqlalchemy structlog 
 assert not (loaded := sys.modules.keys() & large.split()), loaded
 """
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("args", ["status >&-", "job list -q >&- 2>&-", "job list --watch | head -c 1 >/dev/null"])
+def test_a_command_ends_if_nobody_reads_its_output(cluster: Cluster, args: str):
+    command = f"{sys.executable} -m tiflow --master-addrs {cluster.master_addrs} {args}"
+
+    subprocess.run(command, shell=True, check=True, timeout=30 * SLOWDOWN)
+
+
+def test_an_outage_is_not_an_empty_list(run, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tiflow.cli.connection.REFUSED_S", 0.0)
+
+    assert run("job", "get", "a", "b", "--json", "--master-addrs", "127.0.0.1:1")[:2] == (7, "")

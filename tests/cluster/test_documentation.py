@@ -114,7 +114,7 @@ def test_all_commands_of_a_page_exist(page: Path):
     """Also those that need other machines: their names and options."""
     texts = [block.text for block in blocks(page) if block.kind in ("shell", "console")]
     text = "\n".join("\n".join(re.findall(r"^\$ ((?:.*\\\n)*.*)", one, re.MULTILINE)) or one for one in texts)
-    for line in re.split(r"&&|\n", text.replace("\\\n", " ")):
+    for line in re.split(r"&&|\n| \| (?=tiflow)", text.replace("\\\n", " ")):
         words = shlex.split(line, comments=True)
         if words[:1] == ["make"]:
             targets = [word for word in words[1:] if re.fullmatch(r"[a-z_-]+", word)]

@@ -76,6 +76,10 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
     with edit_config() as document:
         table = document.setdefault("contexts", {}).setdefault(name, {})
         is_new = not table
+        is_moved = set(changes.get("master-addrs", ())).isdisjoint(table.get("master-addrs", ()))
+        has_old_token = "token" not in changes and (table.get("token") or table.get("token-file"))
+        if "master-addrs" in changes and is_moved and has_old_token:
+            echo("warning: the old token goes to the new masters; --token-stdin replaces it", err=True)
         for key, value in changes.items():
             if value:
                 table[key] = value

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from tiflow.client.client import Client
 
 REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
+WATCH_S = 4.0  #: time after which --watch shows an outage, and no longer its last view
 
 
 def connect(timeout_s: float | None = None) -> "Client":
@@ -32,7 +33,7 @@ def _new_client(timeout_s: float | None) -> "Client":
     return Client(
         options.master_addrs or None,
         context=options.context or None,
-        timeout_s=timeout_s or TIMEOUT_S,
+        timeout_s=timeout_s or (WATCH_S if options.watch else TIMEOUT_S),
         refused_s=REFUSED_S,
         token=read_token(options.token_file, "--token-file") if options.token_file else "",
         ca_path=options.ca_path,

@@ -14,7 +14,7 @@ import click
 
 from tiflow import __version__
 from tiflow.cli.command import CommandGroup, LazyGroup
-from tiflow.cli.output import echo, print_error
+from tiflow.cli.output import BROKEN_PIPE, echo, print_error
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ COMMANDS = {
     "completion": ("tiflow.cli.completion:completion", "Print a shell completion script."),
     "version": ("tiflow.cli.completion:version", "Print the version."),
 }
-INTERRUPTED, BROKEN_PIPE, BUG = 130, 1, 70
+INTERRUPTED, BUG = 130, 70
 
 
 class Root(LazyGroup, CommandGroup):
@@ -91,10 +91,12 @@ def cli() -> None:
 def main(args: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # what gRPC's core logs is in our message, in fewer lines
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:  # closed, as by `>&-`
+            setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115
     try:
         code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False)
-        if sys.stdout is not None:
-            sys.stdout.flush()
+        sys.stdout.flush()
         return code if isinstance(code, int) else 0
     except TiflowError as error:
         return _fail(str(error), error.exit_code)

@@ -1,9 +1,12 @@
 """What commands print: tables and sentences for people, or data for programs."""
 
 import codecs
+import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, TextIO
 
@@ -11,6 +14,8 @@ import click
 
 from tiflow.cli.options import given
 from tiflow.terminal import escape
+
+BROKEN_PIPE = 1  #: exit code
 
 
 def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
@@ -30,6 +35,22 @@ def note(text: str) -> None:
 
 def print_error(error: object) -> None:
     echo(f"tiflow: error: {' '.join(str(error).split())}", err=True)
+
+
+def end_with_reader() -> None:
+    """Exit when the program that reads stdout does, as `head` may. A command that waits would not notice it."""
+    import select
+    import threading
+
+    def wait(fd: int) -> None:
+        closed = select.poll()
+        closed.register(fd, 0)  # errors are always reported
+        if any(events & select.POLLERR for _, events in closed.poll()):
+            os._exit(BROKEN_PIPE)
+
+    with suppress(OSError):
+        if stat.S_ISFIFO(os.fstat(fd := sys.stdout.fileno()).st_mode):
+            threading.Thread(target=wait, args=(fd,), daemon=True).start()
 
 
 def shows_data() -> bool:

@@ -27,6 +27,7 @@ def for_each(
     names = list(names)
     values, code, is_list = [], 0, as_list or len(names) != 1
     left = list(dict.fromkeys(names))[::-1]
+    is_complete = False
     try:
         while left:
             try:
@@ -42,7 +43,8 @@ def for_each(
             else:
                 if not shows_data():
                     show(values[-1])
+        is_complete = not code
     finally:
-        if is_list or values:
+        if values or (is_list and is_complete):  # an empty list would say that there are none
             print_data(values if is_list else values[0])
     return code

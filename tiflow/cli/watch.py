@@ -11,7 +11,7 @@ from typing import NoReturn
 import click
 
 from tiflow.cli.options import given
-from tiflow.cli.output import is_live, local_time, print_error
+from tiflow.cli.output import end_with_reader, is_live, local_time, print_error
 from tiflow.errors import Throttled, Unavailable
 
 PERIOD_S = 1.0
@@ -24,21 +24,28 @@ def watch(run: Callable[[], object]) -> NoReturn:
     previous: tuple[str, str] | None = None
     context, redraws = click.get_current_context(), is_live()
     context.color = redraws or None
+    end_with_reader()
     while True:
         out = _Capture(redraws)
         err = out if redraws else _Capture(False)
-        with redirect_stdout(out), redirect_stderr(err):
-            try:
+        try:
+            with redirect_stdout(out), redirect_stderr(err):
                 run()
-            except (Unavailable, Throttled) as error:
-                if previous is None:
-                    raise
+            current = out.getvalue(), err.getvalue()
+        except (Unavailable, Throttled) as error:  # without what it has printed so far, which is incomplete
+            if previous is None:
+                raise
+            with redirect_stderr(err := _Capture(False)):
                 print_error(error)
-        current = out.getvalue(), err.getvalue()
+            current = err.getvalue() * redraws, err.getvalue()
         if redraws:
             _draw(f"{context.command_path}, {local_time(int(time.time()) * 1_000)}; Ctrl-C ends it", current[0])
         elif current != previous:
-            between = {"table": "\n", "wide": "\n", "yaml": "---\n"}.get(given().format, "") if previous else ""
+            between = (
+                {"table": "\n", "wide": "\n", "yaml": "---\n"}.get(given().format, "")
+                if previous and current[0]
+                else ""
+            )
             print(between + current[0], end="", flush=True)
             print(current[1], end="", file=sys.stderr, flush=True)
         previous = current

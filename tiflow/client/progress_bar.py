@@ -50,6 +50,13 @@ class ProgressBar:
                 self._line = ""
                 sys.stderr.write(f"\r\x1b[K{escape(self._messages.popleft())}\n")
             if line != self._line:
-                self._line, columns = line, os.get_terminal_size(sys.stderr.fileno()).columns or 80
+                self._line, columns = line, _columns()
                 sys.stderr.write(f"\r{line[: columns - 3]}\x1b[K")  # with room for the echo of Ctrl-C
             sys.stderr.flush()
+
+
+def _columns() -> int:
+    try:
+        return os.get_terminal_size(sys.stderr.fileno()).columns or 80
+    except (OSError, ValueError):  # a stream that only claims to be a terminal
+        return 80

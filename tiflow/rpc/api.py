@@ -778,7 +778,10 @@ def encode_request(request: Request[Any]) -> bytes:
     for name in request.__struct_fields__:
         if isinstance(part := getattr(request, name), Record):
             share_defaults(part)
-    return encode(request)
+    try:
+        return encode(request)
+    except OverflowError:
+        raise InvalidArgument(f"{request!r:.200}: has a number above 2**63; use a smaller one") from None
 
 
 def path(kind: type[Request[Any]]) -> str:

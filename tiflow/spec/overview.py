@@ -11,7 +11,7 @@ class Problem(Struct, frozen=True):
 
     kind: str  #: job, executor or schedule
     name: str  #: id of the job, or name of the executor or the schedule
-    state: str  #: failed, failing, waiting, unhealthy, gone, or blocked: a schedule could not start its last run
+    state: str  #: one of failed, failing, waiting, unhealthy, gone, and blocked for a schedule that could not start
     reason: str  #: details
     at_ms: Millis | None = None  #: end of a failed job or gone executor; submission of another job; time of the run
 

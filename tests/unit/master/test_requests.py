@@ -16,11 +16,14 @@ from tiflow.master.access.service import AccessService
 from tiflow.master.access.tickets import TicketService
 from tiflow.master.attempts import AttemptService
 from tiflow.master.cluster import ClusterService
+from tiflow.master.event_log import EventLog
 from tiflow.master.framework import FrameworkService
+from tiflow.master.hosts import HostService
 from tiflow.master.overview import OverviewService
 from tiflow.master.read_relay import ReadRelay
 from tiflow.master.requests import Api, method_name
 from tiflow.master.service import Service
+from tiflow.master.status import StatusService
 from tiflow.master.storage.service import StorageService
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
 from tiflow.sched.commands import SetProject
@@ -95,6 +98,9 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
             ReadRelay,
             AttemptService,
             OverviewService,
+            StatusService,
+            EventLog,
+            HostService,
         )
         if hasattr(desk, method_name(kind))
     )

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from tiflow.cli.job.output import write_results
+from tiflow.cli.job.results import write_results
 from tiflow.client.results import Result
 from tiflow.spec.python import calls
 from tiflow.spec.python.encoding import NoJson, decode_plain, encode_plain

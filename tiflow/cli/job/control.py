@@ -175,6 +175,8 @@ def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
         raise InvalidArgument("no ids on stdin; give at least one job to wait for")
     for id in found[1:]:
         connect().get(id)  # report a wrong id now, and not after the jobs before it
+    if timeout_s is not None and not timeout_s >= 0:
+        raise click.BadParameter(f"{timeout_s:g} is not a number of seconds", param_hint="--timeout")
     return _wait(found, timeout_s, ids == ("-",))
 
 

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -14,7 +15,7 @@ from tiflow.cli.names import JOB
 from tiflow.cli.options import dry_run_option
 from tiflow.cli.output import echo, note, print_data
 from tiflow.cli.several import for_each
-from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
@@ -69,12 +70,13 @@ def select(
         if not selection.uids:
             note(f"no ids on stdin; nothing to {action.verb}")
         if dry_run:
-            code = selection.apply(lambda id, _: connect().get(id), lambda job: _prediction(action, job))
-            raise click.exceptions.Exit(code)
+            raise click.exceptions.Exit(
+                selection.apply(lambda id, _: _check(action, id), partial(_prediction, action))
+            )
         return selection
     if yes and not (named or dry_run):
         raise click.UsageError("--all --yes: needs a filter; add --project '*' if you mean the jobs of all projects")
-    if not (yes or dry_run or (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())):
+    if not (yes or dry_run or (sys.stdin.isatty() and sys.stderr.isatty())):
         raise click.UsageError("--all: cannot ask without a terminal; check with --dry-run, then add --yes")
     jobs = _find(action, filters)
     if not jobs:
@@ -86,6 +88,11 @@ def select(
         raise click.exceptions.Exit
     if jobs and not yes:
         _confirm(action, jobs)
+        # the question may have taken minutes, in which a failed job can be retried and succeed
+        matching = {job.uid for job in _find(action, filters)}
+        if changed := [job.id for job in jobs if job.uid not in matching]:
+            echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
+        jobs = tuple(job for job in jobs if job.uid in matching)
     return Selection({job.id: job.uid for job in jobs}, True)
 
 
@@ -93,7 +100,7 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     """Return the ids, with the lines of stdin in place of `-`. Raises InvalidArgument."""
     ids: list[str] = []
     for argument in arguments:
-        ids += filter(None, map(str.strip, sys.stdin or ())) if argument == "-" else [argument]
+        ids += filter(None, map(str.strip, sys.stdin)) if argument == "-" else [argument]
     for id in ids:
         if id.split() != [id]:
             raise InvalidArgument(
@@ -111,10 +118,19 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple["JobInfo", ...]:
     jobs = connect().list(limit=sys.maxsize, **wanted)
     if jobs.warning:
         raise Unavailable(f"{jobs.warning}; nothing has changed; retry later, or give ids")
+    if not jobs and filters["project"]:
+        _check_projects(wanted["project"])
     newest: dict[str, JobInfo] = {}
     for job in jobs:  # an archive may have older jobs with the same id
         newest.setdefault(job.id, job)
     return tuple(newest.values())
+
+
+def _check_projects(names: Sequence[str]) -> None:
+    """A misspelled name must not look like a project without jobs."""
+    known = [one.name for one in connect().projects.list()]
+    if unknown := [name for name in names if name not in known]:
+        raise NotFound(f"--project {unknown[0]}: not found; the projects are {', '.join(known)}")
 
 
 def _confirm(action: Action, jobs: Sequence["JobInfo"]) -> None:
@@ -137,7 +153,13 @@ def _extent(jobs: Sequence["JobInfo"]) -> str:
     return text if all(job.ended for job in jobs) else f"{text}, {running:,} running"
 
 
+def _check(action: Action, id: str) -> "JobInfo":
+    """Return a job that the action would change. Raises FailedPrecondition for another one."""
+    job = connect().get(id)
+    if job.state not in action.states and not (action.verb == "retry" and job.long_running and not job.ended):
+        raise FailedPrecondition(f"would not {action.verb} job {job.id}, which is {job.state}")
+    return job
+
+
 def _prediction(action: Action, job: "JobInfo") -> str:
-    starts_members = action.verb == "retry" and job.long_running and not job.ended
-    changes = job.state in action.states or starts_members
-    return f"would {'' if changes else 'not '}{action.verb} job {job.id}, which is {job.state}"
+    return f"would {action.verb} job {job.id}, which is {job.state}"
