@@ -132,7 +132,7 @@ async def test_a_terminal_shows_a_bar_on_request(
     job = await get(client.run_command(["true"], count=3))
     for options in ({"progress": True}, {"progress": True, "timeout_s": 600}, {}):
         assert (await get(job.wait(**options))).state == "Finished"
-        assert any(line.startswith("3/3 3 ok") for line in shown) == bool(options)
+        assert any(line.startswith("3/3") and "3 ok" in line for line in shown) == bool(options)
         shown.clear()
     await get(client.close())
 

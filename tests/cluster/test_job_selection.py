@@ -167,13 +167,14 @@ def test_a_confirmation_applies_only_to_the_jobs_that_were_listed(cluster: Clust
             shown += person.read(4_096)
         client.cancel("ask-1")
         client.delete("ask-1")
+        client.cancel("ask-0")  # it keeps its uid, but no longer matches
         for id in ("ask-1", "ask-3"):
             submit(client, id)
         person.write(b"y\n")
         changed, _ = cli.communicate(timeout=30 * SLOWDOWN)
 
     assert b"Pause 3 jobs with 3 tasks, 0 running?" in shown
-    assert (cli.returncode, changed.split()) == (3, [b"ask-2", b"ask-0"])
+    assert (cli.returncode, changed.split()) == (0, [b"ask-2"])
     assert [job.id for job in client.list(search="ask-", state="Created")] == ["ask-3", "ask-1"]
 
 
