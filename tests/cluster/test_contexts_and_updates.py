@@ -9,6 +9,7 @@ import pytest
 
 import tiflow
 from tests.cluster.harness import Cluster
+from tiflow.cli.main import main
 from tiflow.client.contexts import edit_config
 
 
@@ -21,7 +22,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     token = cluster.client().tokens.create("ada", "submitter")
@@ -37,6 +38,16 @@ def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
         ids = pool.id, client.submit(spec).id, client.schedules.trigger("own").id
         assert {client.get(id).project for id in ids} == {"research"}
         assert client.get(client.run_command(["true"], project="default").id).project == "default"
+
+    def project(line: str) -> str:
+        assert main(f"--context prod {line} -q".split()) == 0
+        name, client = capfd.readouterr().out.strip(), cluster.client()
+        return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
+
+    monkeypatch.chdir(cluster.directory)
+    for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
+        assert project(line.format("p")) == "research"
+        assert project(line.format("q") + " --set project=default") == "default"
 
 
 def test_an_update_changes_only_what_is_given(cluster: Cluster):

@@ -32,7 +32,13 @@ def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_p
     token = client.tokens.create("ann", "viewer")
     client.secrets.put("default/key", "planted-secret")
     leak = ["sh", "-c", "echo $OF_JOB $OF_EXECUTOR >&2; exit 3", "planted-argument"]
-    job = client.run_command(leak, env={"OF_JOB": "planted-env"}, retry=tiflow.RetryPolicy(attempts=1), id="leaks")
+    job = client.run_command(
+        leak,
+        env={"OF_JOB": "planted-env"},
+        retry=tiflow.RetryPolicy(attempts=1),
+        id="leaks",
+        labels={"db_password": "planted-label"},
+    )
     assert "planted-env" in eventually(lambda: (info := job.info()).ended and info.error)
     everything = {(name, "ok") for name in ("m1", "m2", "m3", "e1", "e2")}
 

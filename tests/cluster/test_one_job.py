@@ -54,7 +54,7 @@ def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
     spec = job("get j --spec")[0] + job("get j --spec --json")[0]
     assert (spec.count("PASSWORD"), spec.count("hunter2")) == (2, 0)
     assert job(f"tasks j --state failed,canceled --executor {executor} -q")[0] == "main/1\nmain/3\n"
-    assert job("tasks j --executor other -q")[0] == ""
+    assert "executor other not found" in job("tasks j --executor other", 3)[1]
     assert job("attempts j --task 3")[0].count("3  exit code 3: no bad2") == 2
     assert job("results j -o table", 1)[0].splitlines()[2].split()[:3] == ["main", "1", "bad1"]
     assert len(list(map(json.loads, job("results j", 1)[0].splitlines()))) == 4

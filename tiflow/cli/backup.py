@@ -11,6 +11,7 @@ import click
 
 from tiflow.cli.command import command
 from tiflow.cli.output import echo, print_data, print_fields
+from tiflow.cli.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import AUTH_REQUIRED, write_file
 from tiflow.terminal import size
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 @command(local=True)
 @click.argument("data_dir", metavar="DATA-DIR", type=click.Path(path_type=Path))
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=OutputPath(path_type=Path))
 def backup(data_dir: Path, file: Path) -> None:
     """Back up the stopped master of DATA-DIR to FILE.
 

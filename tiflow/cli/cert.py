@@ -7,6 +7,7 @@ import click
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields
+from tiflow.cli.paths import OutputPath
 from tiflow.cli.token import ROLE, projects_option
 from tiflow.errors import InvalidArgument
 
@@ -26,7 +27,7 @@ def cert() -> None:
 
 
 @cert.command(local=True)
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=OutputPath(path_type=Path))
 @click.option(
     "--days", default=3_650, type=click.IntRange(1, 36_500), metavar="N", help="Validity in days. Default: 3650."
 )
@@ -44,7 +45,7 @@ def ca(directory: Path, days: int) -> None:
 
 
 @cert.command(local=True)
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=OutputPath(path_type=Path))
 @click.argument("name")
 @click.option("--kind", type=click.Choice(("master", "executor", "user")), default="user", help="Default: user.")
 @click.option("--role", type=ROLE, help="Role of a user; see `tiflow token --help`.")

@@ -10,6 +10,7 @@ from tiflow.cli.backup import restore, save, verify
 from tiflow.cli.command import Command, Group
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields, span, when
+from tiflow.cli.paths import OutputPath
 from tiflow.cli.raft import print_masters
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.spec.health import diagnose
@@ -76,7 +77,7 @@ class _BackupCommand(Command):
 
 
 @cluster.command(cls=_BackupCommand)
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=OutputPath(path_type=Path))
 def backup(file: Path) -> None:
     """Back up the running cluster to FILE.
 

@@ -1,16 +1,19 @@
 """The connection of a command to the masters."""
 
+import time
 from typing import TYPE_CHECKING
 
 import click
 
 from tiflow.cli.options import given
+from tiflow.cli.output import echo
 from tiflow.startup import importing
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
 
 REFUSED_S = 3.0  #: how long to retry while every master refuses the connection; a person is waiting
+WARN_EVERY_S = 60.0
 WATCH_S = 4.0  #: time after which --watch shows an outage, and no longer its last view
 
 
@@ -21,6 +24,24 @@ def connect(timeout_s: float | None = None) -> "Client":
         root.meta[key] = root.with_resource(_new_client(timeout_s))
     client: Client = root.meta[key]
     return client
+
+
+def outlast_outages(timeout_s: float | None = None) -> None:
+    """Let the reads of a command that waits for a job go on through an outage, for at most `timeout_s` from now on.
+    They still fail if no master has ever answered."""
+    began_s, warned_s = time.monotonic(), float("-inf")
+
+    def goes_on(error: Exception) -> bool:
+        nonlocal warned_s
+        now_s = time.monotonic()
+        if timeout_s is not None and now_s - began_s >= timeout_s:
+            return False
+        if now_s - warned_s >= WARN_EVERY_S:
+            warned_s = now_s
+            echo(f"warning: trying again until Ctrl-C: {error}", err=True)
+        return True
+
+    connect()._masters.goes_on = goes_on
 
 
 def _new_client(timeout_s: float | None) -> "Client":

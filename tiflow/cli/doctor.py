@@ -1,5 +1,6 @@
 """`tiflow doctor`: checks the cluster, its machines and this client."""
 
+import sys
 import textwrap
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -9,11 +10,12 @@ import click
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.options import given
-from tiflow.cli.output import echo, is_wide, note, print_data
+from tiflow.cli.output import byte_printer, echo, is_wide, note, print_data
+from tiflow.cli.paths import OutputPath
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
-    from tiflow.spec.diagnosis import Finding
+    from tiflow.spec.diagnosis import Diagnosis, Finding
 
 WIDTH = 100
 WHERE_CHARS_MAX = 16
@@ -21,7 +23,11 @@ NAMES_MAX, MISSING_MAX = 8, 5
 
 
 @command(reads=True)
-@click.option("--bundle", type=click.Path(dir_okay=False), help="Also write a .tar.gz archive for a bug report.")
+@click.option(
+    "--bundle",
+    type=OutputPath(dir_okay=False, allow_dash=True),
+    help="Also write a .tar.gz archive for a bug report; -: only that, to stdout.",
+)
 @click.option("--data-dir", metavar="DIR", help="Also check this machine, and the disk of this directory.")
 def doctor(bundle: str | None, data_dir: str | None) -> int:
     """Check the masters, the executors and this client, and say what to do. The exit code is 1 if a check fails.
@@ -30,7 +36,7 @@ def doctor(bundle: str | None, data_dir: str | None) -> int:
     cgroups and open files. They need no leader. If no master answers, this machine is checked instead.
 
     A bundle has the findings, the state of the cluster, recent jobs, and with the role admin settings and logs.
-    Tokens, keys, passwords in URLs, and the specs and errors of jobs are left out. Names and addresses are not.
+    The specs and errors of jobs are left out. Secrets are masked by pattern, so read it before you share it.
 
     \b
     Examples:
@@ -38,23 +44,43 @@ def doctor(bundle: str | None, data_dir: str | None) -> int:
       tiflow doctor --bundle report.tar.gz
       tiflow doctor --data-dir /var/lib/tiflow
     """
-    try:
-        client = connect()
-    except TiflowError as error:
-        from tiflow.client.doctor import diagnose
-
-        found = diagnose(str(error), data_dir or "", bundle or "")
+    if bundle == "-":
+        found = _print_bundle(data_dir or "")
     else:
-        found = client.diagnose(data_dir=data_dir or "", bundle=bundle or "")
-    if not print_data(found, dict.fromkeys(one.check for one in found.findings if one.status in ("fail", "warn"))):
-        _show(found.findings)
+        found = _diagnose(data_dir or "", bundle or "")
+        if not print_data(
+            found, dict.fromkeys(one.check for one in found.findings if one.status in ("fail", "warn"))
+        ):
+            _show(found.findings)
     if bundle:
-        note(f"wrote {bundle}; read it before you share it")
+        note(f"wrote {'the bundle' if bundle == '-' else bundle}; read it before you share it")
         for line in found.missing[:MISSING_MAX]:
             note(f"it lacks {line}")
         if len(found.missing) > MISSING_MAX:
             note("its file missing.txt lists what else it lacks")
     return 0 if found.healthy else 1
+
+
+def _diagnose(data_dir: str, bundle: str) -> "Diagnosis":
+    try:
+        client = connect()
+    except TiflowError as error:
+        from tiflow.client.doctor import diagnose
+
+        return diagnose(str(error), data_dir, bundle)
+    return client.diagnose(data_dir=data_dir, bundle=bundle)
+
+
+def _print_bundle(data_dir: str) -> "Diagnosis":
+    from tempfile import TemporaryDirectory
+
+    if sys.stdout.isatty() or given().watch or given().format != "table":
+        raise click.UsageError("--bundle - writes an archive to stdout; redirect it, and use neither -o nor --watch")
+    with TemporaryDirectory(prefix="tiflow-doctor-") as directory:
+        found = _diagnose(data_dir, path := f"{directory}/bundle")
+        with open(path, "rb") as file:
+            byte_printer(sys.stdout)(file.read())
+    return found
 
 
 def _show(findings: "tuple[Finding, ...]") -> None:

@@ -10,7 +10,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.marks import echo_parts
 from tiflow.cli.names import JOB
 from tiflow.cli.options import given
-from tiflow.cli.output import is_wide, note, print_data, print_record, when
+from tiflow.cli.output import end_with_reader, is_wide, note, print_data, print_record, when
 
 if TYPE_CHECKING:
     from tiflow.spec.events import ClusterEvent
@@ -44,6 +44,7 @@ def events(follow: bool, job: str, tail: int) -> None:
     """
     stream = connect().cluster_events(job=job, tail=tail, follow=follow)
     if follow:
+        end_with_reader()
         for event in stream:
             if not print_record(event):
                 _show(event)

@@ -121,7 +121,9 @@ def tasks(name: str) -> None:
         ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED"),
         [(one.job_id, f"{one.group}/{one.index}", one.attempt, one.state, when(one.placed_at_ms)) for one in found],
     )
-    if not found:
+    if projects := ", ".join(connect().whoami().projects):
+        note(f"you see only the tasks of your projects ({projects}); executor {name} may have others")
+    elif not found:
         note(f"executor {name} has no tasks")
 
 

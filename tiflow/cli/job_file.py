@@ -23,9 +23,12 @@ set_option = click.option(
 _PART = r'"[^"]+"|[^\s."=]+'
 
 
-def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "JobSpec":
-    """Read a job file, and apply --id, --project and --set. Items in other files are not read. Raises
-    InvalidArgument."""
+def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "tuple[JobSpec, str]":
+    """Read a job file, and apply --id, --project and --set. Items in other files are not read.
+
+    Return the job, and the project that was named for it, or "": a JobSpec cannot tell "default" from none.
+    Raises InvalidArgument.
+    """
     from pathlib import Path
 
     from tiflow.spec.job_file import parse_job
@@ -36,7 +39,8 @@ def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -
         _apply(tree, setting)
     if project:
         tree["project"] = project
-    return parse_job(tree, f"{file} with --set" if sets else file, Path(file).parent.resolve(), id)
+    spec = parse_job(tree, f"{file} with --set" if sets else file, Path(file).parent.resolve(), id)
+    return spec, spec.project if "project" in tree else ""
 
 
 @contextmanager

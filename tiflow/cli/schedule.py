@@ -94,9 +94,10 @@ def create(name: str, file: str, sets: tuple[str, ...], **settings: Any) -> None
       tiflow schedule create nightly --cron "30 2 * * *" --timezone Europe/Berlin --file job.toml
       tiflow schedule create ping --cron "*/10 * * * * *" --file examples/command.toml --dry-run
     """
-    spec, client = load(file, name, sets=sets), connect()
+    spec, project = load(file, name, settings.pop("project"), sets)
+    client = connect()
     with errors_name(file):
-        info = client.schedules.create(name, spec, **settings)
+        info = client.schedules.create(name, spec, project=project, **settings)
     if not print_data(info):
         _print_saved(info, "saved" if settings["replace"] else "created", settings["dry_run"])
 
@@ -123,7 +124,7 @@ def update(names: tuple[str, ...], file: str | None, sets: tuple[str, ...], dry_
     def update_one(name: str) -> "ScheduleInfo":
         if file is None:
             return connect().schedules.update(name, dry_run=dry_run, **settings)
-        spec = load(file, name, sets=sets)
+        spec, _ = load(file, name, sets=sets)
         with errors_name(file):
             return connect().schedules.update(name, spec=spec, dry_run=dry_run, **settings)
 

@@ -111,7 +111,7 @@ class ClusterMethods:
 
         Args:
             data_dir: Also check this machine, and the disk of this directory.
-            bundle: Also write a .tar.gz archive for a bug report to this file, without secrets.
+            bundle: Also write a .tar.gz archive for a bug report to this file. What looks like a secret is masked.
 
         Raises:
             FailedPrecondition: The bundle cannot be written.

@@ -520,6 +520,12 @@ class JobMethods(ClusterMethods):
                 bound = update.job.uid
                 yield update
 
+    def _cursors(self, id: str, uid: int) -> dict[str, int]:
+        """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""
+        request = api.WatchJob(id=id, uid=uid, from_row=NO_ROWS, rows_only=True)
+        with closing(self._masters.stream(lambda: request)) as updates:
+            return {one.group: one.cursor for one in next(updates).placed}
+
     def _results(
         self, id: str, uid: int, *, ordered: bool, outcomes: bool, pickles: bool, rerun_lost: bool, fast: bool = False
     ) -> Generator[Result, None, None]:

@@ -23,9 +23,9 @@ from tiflow.log import recent_lines
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
-from tiflow.security.redaction import redact_value
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.items import items_encode
+from tiflow.spec.masking import masked_settings
 from tiflow.spec.rules import check_id
 
 CHUNK_BYTES = 256 << 10
@@ -135,7 +135,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
     async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
         host = self._inspect()
         if request.in_full:
-            host = replace(host, settings=redact_value(self._config), log=recent_lines().decode(errors="replace"))
+            host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
         return pb.Chunk(data=msgpack.encode(host))
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:

@@ -26,8 +26,8 @@ from tiflow.rpc.tls import Credentials, Tls, open_aio_channel
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Executor
 from tiflow.security.principal import Caller
-from tiflow.security.redaction import redact_value
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.masking import masked_settings
 
 ANSWER_S = 2.0
 CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
@@ -56,7 +56,7 @@ class HostService:
 
     async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
         return await self._ask_master(request) or replace(
-            self._own(), settings=redact_value(self._config), log=recent_lines().decode(errors="replace")
+            self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
         )
 
     async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:

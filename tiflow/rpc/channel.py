@@ -109,6 +109,9 @@ class MasterChannel:
         self.preferred = self.addresses[0]  #: address of the master that is tried first
         self._calls = 0  #: since the last search for the leader
         self._searched_s = float("-inf")
+        self.has_answered = False  #: whether a call has ever succeeded
+        #: gets the error of a read that is about to fail in an outage, and returns whether to try again
+        self.goes_on: Callable[[TiflowError], bool] = lambda _: False
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
@@ -288,6 +291,7 @@ class _Search:
         return max(0.05, min(limit_s, self._left_s()))
 
     def succeeded(self, address: str) -> None:
+        self._master.has_answered = True
         if address != self._first:  # otherwise a search for the leader may have found a better one
             self._master.preferred = self._first = address
 
@@ -310,7 +314,11 @@ class _Search:
             if "socket closed" in str(error) and not self._master.uses_tls:
                 self._hung_up = address
         if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
-            raise self._verdict(error) from None
+            verdict = self._verdict(error)
+            if write or not (self._master.has_answered and self._master.goes_on(verdict)):
+                raise verdict from None
+            self._began, self._answer = time.monotonic(), None
+            self._distrusted.clear()
         if (
             isinstance(error, NotLeader)
             and error.leader

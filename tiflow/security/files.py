@@ -30,3 +30,17 @@ def write_file(path: Path, data: bytes, *, mode: int = 0o600, replaces: bool = T
     finally:
         draft.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+def write_output(path: Path, data: bytes) -> None:
+    """Write a file that a user has named. A link, a pipe or a device is written to, not replaced. Raises OSError."""
+    if not is_special(path):
+        write_file(path, data)
+        return
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(data)
+
+
+def is_special(path: Path) -> bool:
+    """Whether something other than a regular file has this name."""
+    return path.is_symlink() or (path.exists() and not path.is_file())

@@ -1,23 +1,46 @@
-"""Masks what looks like a secret in the description of a job, before it is shown."""
+"""Masks what looks like a secret in jobs, settings and logs, before they are shown. It knows only patterns.
+
+Masters apply them to texts of users, so each must take linear time.
+"""
 
 import re
+from itertools import pairwise
 from typing import Any
 
-from msgspec import Struct, msgpack
+from msgspec import Struct, msgpack, to_builtins
 from msgspec.structs import asdict
 
 from tiflow.spec.model import Framework
 
 MASK = "******"
-_SECRET_KEY = re.compile(r"pass|pwd|secret|token|key|credential|auth|dsn", re.IGNORECASE)
-_SECRET_VALUE = re.compile(
-    rf"""((?:{_SECRET_KEY.pattern}|sig)[\w-]{{0,20}} ?= ?)(?:'[^']*'|"[^"]*"|[^\s&;]+)""", re.IGNORECASE
-)
 SHOWN_DEPTH_MAX, SHOWN_CHARS_MAX = 100, 64 << 10  #: larger values are masked without a search for secrets
+_WORD = r"(?:pass|pwd|secret|token|key|credential|auth|dsn|cookie)"
+_NO_PLACE = r"(?<![_-]file)(?<![_-]path)(?<![_-]dir)(?<![_-]stdin)"  #: `token-file` says only where the secret is
+_NAME = rf"{_WORD}[\w-]{{0,20}}{_NO_PLACE}"
+_OPTION, _USER_OPTION = rf"--?[\w-]{{0,40}}?{_NAME}", r"(?:-u|--user|--proxy-user)"
+_QUOTED = r"""\\"[^"\n]*"|'[^'\n]*'|"(?:[^"\\\n]|\\.){0,4096}\""""
+_VALUE = rf"(?:{_QUOTED}|(?:[^\s&;]|[&;](?![\w-]{{1,40}}=|[\s&]|$))+)"
+#: in a text; the first group of each is what precedes the secret
+_PATTERNS = (
+    r"()-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----|\Z)",
+    r"(?<![A-Za-z0-9])(t[a-z]_)[\w.-]{32,}",  # a token of tiflow
+    r"""(?i)((?:authorization|cookie): ?)[^'"\n]+""",
+    r"(?i)(bearer )[\w.~+/=-]{16,}",
+    rf"(?i)((?:{_NAME}|sig[\w-]{{0,20}}) ?= ?){_VALUE}",
+    rf"""(?i)({_NAME}\\?["'] ?: ?)(?:{_QUOTED}|[^\s,}}]+)""",  # JSON
+    rf"""(?i)((?:password|passwd|secret|token|[_-]key|apikey): )(?:{_QUOTED}|[^\s'"]+)""",  # YAML, or a header
+    rf"(?i)((?<![\w-]){_OPTION} +)(?!--){_VALUE}",
+    rf"""((?<![\w-]){_USER_OPTION}[ =]?["']?[^\s:]{{1,100}}:)[^\s'"]+""",
+)
 
 
 def masked_config(work: Framework) -> Any:
     return masked(msgpack.decode(work.config or b"\x80"))
+
+
+def masked_settings(settings: Struct) -> Any:
+    """Like `masked`, but the names of fields count as keys."""
+    return masked(to_builtins(settings))
 
 
 def masked(value: Any, name: str = "", depth: int = 0) -> Any:
@@ -31,19 +54,48 @@ def masked(value: Any, name: str = "", depth: int = 0) -> Any:
             return value
         case dict():
             return {
-                str(key): MASK if name == "env" or _SECRET_KEY.search(str(key)) else masked(one, str(key), depth)
+                str(key): MASK if name == "env" or _is_secret_key(str(key)) else masked(one, str(key), depth)
                 for key, one in value.items()
             }
         case tuple() | list():
-            return [masked(one, "", depth) for one in value]
+            return [_masked_argument(before, one) or masked(one, "", depth) for before, one in pairwise(("", *value))]
         case str() if len(value) <= SHOWN_CHARS_MAX:
-            return _SECRET_VALUE.sub(rf"\1{MASK}", re.sub(r"\S+", _without_password, value))
+            return masked_text(_without_password(value) if name == "url" else value)  # its password may have spaces
     return value if value is None or isinstance(value, int | float) else MASK
 
 
-def _without_password(word: re.Match[str]) -> str:
-    """Mask `scheme://user:password@host` and `user:password@tcp(host)`. A password may contain `/` and `@`."""
-    login, _, host = word[0].rpartition("@")
+def masked_text(text: str) -> str:
+    if "@" in text:
+        text = re.sub(r"\S+", lambda word: _without_password(word[0]), text)
+    for pattern in _PATTERNS:
+        text = re.sub(pattern, rf"\1{MASK}", text)
+    return text
+
+
+def _is_secret_key(key: str) -> bool:
+    return bool(re.search(_WORD, key, re.IGNORECASE) and re.search(rf"(?i){_NO_PLACE}\Z", key))
+
+
+def _masked_argument(before: Any, argument: Any) -> str:
+    """Mask an element of a command line that is the value of an option. Return "" for others."""
+    if not isinstance(argument, str):
+        return ""
+    if option := re.match(rf"(?i){_OPTION}=", argument):
+        return option[0] + MASK
+    if not isinstance(before, str) or not before.startswith("-") or argument.startswith("--"):
+        return ""
+    if re.fullmatch(_USER_OPTION, before) and ":" in argument:
+        return f"{argument.partition(':')[0]}:{MASK}"
+    return MASK if re.fullmatch(rf"(?i){_OPTION}", before) else ""
+
+
+def _without_password(word: str) -> str:
+    """Mask `scheme://user:password@host`, `scheme://token@host` and `user:password@tcp(host)`. A password may contain
+    `/` and `@`."""
+    login, _, host = word.rpartition("@")
     user = re.match(r".*?://", login) or re.match(r"(?=\w*\(|/)", host)
-    colon = login.find(":", user.end()) if user else -1
-    return word[0] if colon < 0 else f"{login[:colon]}:{MASK}@{host}"
+    if not user:
+        return word
+    if (colon := login.find(":", user.end())) >= 0:
+        return f"{login[:colon]}:{MASK}@{host}"
+    return f"{user[0]}{MASK}@{host}" if user[0] and "/" not in login[user.end() :] else word

@@ -14,8 +14,8 @@ from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.config.master import MasterConfig
 from tiflow.master.hosts import HostService
 from tiflow.metrics import Histogram
-from tiflow.security.redaction import redact, redact_value
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.masking import masked, masked_text
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
 
 NOW_MS, GIB = 1_800_000_000_000, 1 << 30
@@ -101,13 +101,40 @@ def test_one_slow_sync_is_no_slow_disk():
         f"token tf_0123456789ab_planted{'0' * 40}",
         "-----BEGIN EC PRIVATE KEY-----\nplanted\n-----END EC PRIVATE KEY-----",
         'DB_PASSWORD="is planted"',
-        "Authorization: Bearer planted0123456789",
+        "Bearer planted0123456789",
+        "curl -H 'Authorization: Bearer planted' -H 'X-Api-Key: planted' -u bob:planted",
+        "run --token planted --db-password 'is planted' password=a&planted",
+        '{"password": "is planted", "pin_key": 1}',
+        r'"{\"password\": \"is planted\"}"',
+        "https://planted@host/repository",
     ],
 )
-def test_secrets_are_redacted(text: str):
-    assert "planted" not in redact(f"before {text} after")
-    assert redact(f"before {text} after").split()[-1] == "after"
-    assert "planted" not in str(redact_value({"a": [{"b": text}], "url": "mysql://u:is planted@db"}))
+def test_secrets_are_masked(text: str):
+    assert "planted" not in masked_text(f"before {text} after")
+    assert masked_text(f"before {text} after").split()[-1] == "after"
+    assert "planted" not in str(masked({"a": [{"b": text}], "url": "mysql://u:is planted@db"}))
+
+
+def test_arguments_and_labels_are_masked():
+    argv = [
+        "--token",
+        "S 1",
+        "-u",
+        "bob:S 2",
+        "--password=S 3",
+        "--token-file",
+        "f",
+        "--no-auth",
+        "--fast",
+        "-u",
+        "x",
+    ]
+    shown = ["--token", "******", "-u", "bob:******", "--password=******", *argv[5:]]
+    assert masked({"argv": argv, "labels": {"db_password": "S4"}, "key-path": "k"}) == {
+        "argv": shown,
+        "labels": {"db_password": "******"},
+        "key-path": "k",
+    }
 
 
 def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):

@@ -21,7 +21,7 @@ def file(tmp_path: Path) -> str:
 def test_set_takes_toml_values_and_plain_strings(file: str):
     sets = ["priority=80", 'labels."a.b"=1', "group.a.count=3", "group.b.timeout=1m", 'group.b.argv=["x", "y=z"]']
 
-    spec = load(file, "j", "red", [*sets, "group.b.env.DEBUG=true"])
+    spec, _ = load(file, "j", "red", [*sets, "group.b.env.DEBUG=true"])
 
     a, b = spec.groups
     assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})

@@ -52,7 +52,7 @@ def test_commas_count_only_outside_of_strings():
     ],
 )
 def test_secrets_within_strings_are_masked(text: str, secret: str):
-    assert shown(f'to.url = "{text.format(secret)}"') == {"to": {"url": text.format(MASK)}}
+    assert shown(f'to.db = "{text.format(secret)}"') == {"to": {"db": text.format(MASK)}}
 
 
 def test_a_deep_config_can_be_read():

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.command import command
-from tiflow.cli.connection import connect
-from tiflow.cli.job.task_list import each_task, groups_of, in_group
+from tiflow.cli.connection import connect, outlast_outages
+from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
 from tiflow.cli.job.text import task_name
 from tiflow.cli.names import JOB
-from tiflow.cli.output import note
+from tiflow.cli.output import end_with_reader, note
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.terminal import escape
@@ -84,6 +84,9 @@ def logs(
     task = task.of(group) if task else None
     client = connect()
     info = client.get(job_id)
+    if follow:
+        outlast_outages()
+        end_with_reader()
     read = partial(client.logs, job_id, stream=stream, since_s=since_s, tail_lines=tail, timestamps=timestamps)
     printer, several = LogPrinter(read, timestamps), None
     if not (task or failed or every):
@@ -101,7 +104,7 @@ def logs(
     if failed and not info.failed:
         note(f"job {job_id} has no failed tasks")
         return 0
-    chosen: Iterable[TaskInfo] = several or each_task(client, info, group, states)
+    chosen: Iterable[TaskInfo] = several or each_placed_task(client, info, group, states)
     return printer.print_tasks(chosen, attempt, previous)
 
 

@@ -11,6 +11,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
 from tiflow.cli.options import given
 from tiflow.cli.output import byte_printer, echo, print_data, print_error, print_table, when
+from tiflow.cli.paths import OutputPath
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
 from tiflow.terminal import size
@@ -21,7 +22,11 @@ from tiflow.terminal import size
 @click.option("--task", type=TaskType(), help="Only files of this task.")
 @click.option("--group", default="", help="Only files of this group.")
 @click.option(
-    "--to", "directory", metavar="DIR", help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks."
+    "--to",
+    "directory",
+    type=OutputPath(),
+    metavar="DIR",
+    help="Copy the files to DIR, or to DIR/GROUP/TASK if there are several tasks.",
 )
 def files(job_id: str, task: Task | None, group: str, directory: str | None) -> int:
     """List the output files of a job, or copy them here.
@@ -98,10 +103,15 @@ def ask(job_id: str, path: str) -> int:
 
 def _save(path: Path, parts: Iterable[bytes], advance: Callable[[int], None]) -> None:
     """Write a file completely, or not at all."""
+    from tiflow.security.files import is_special
+
     draft = path.with_name(f".{path.name}.part")
     try:
+        if is_special(path):  # the task chose this name, so a link is not followed
+            raise FailedPrecondition(f"{path}: is not a regular file; remove it, or use another directory")
         path.parent.mkdir(parents=True, exist_ok=True)
-        with open(draft, "wb") as file:
+        draft.unlink(missing_ok=True)
+        with open(draft, "xb") as file:
             for part in parts:
                 file.write(part)
                 advance(len(part))

@@ -11,12 +11,13 @@ import click
 from click.core import ParameterSource
 
 from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import cell, task_name
 from tiflow.cli.names import JOB
 from tiflow.cli.options import FORMATS, given
-from tiflow.cli.output import echo, is_wide, json_line, print_record, print_table
+from tiflow.cli.output import echo, is_wide, json_line, note, print_record, print_table
+from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument, NotFound, TiflowError
 
 if TYPE_CHECKING:
@@ -33,7 +34,11 @@ def _not_a_format(context: click.Context, option: click.Parameter, value: str | 
 
 
 output_option = click.option(
-    "--output", metavar="FILE", callback=_not_a_format, help="Write all results to FILE as JSON lines; -: stdout."
+    "--output",
+    type=OutputPath(allow_dash=True),
+    metavar="FILE",
+    callback=_not_a_format,
+    help="Write all results to FILE as JSON lines; -: stdout.",
 )
 
 
@@ -47,7 +52,7 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
 
     Each task is a line with a JSON object, printed as soon as the result is available. The exit code is 0 if all
     tasks succeeded and their results could be printed, otherwise 1. `-o table` waits for all results, and
-    shows them with their items.
+    shows the first 1,000 with their items.
 
     Python values are converted: tuples and sets to arrays, dataclasses to objects, and dates, NaN and infinities to
     strings. Other objects, and values that need a pickle of more than 1 MiB, can only be read in Python: their lines
@@ -60,20 +65,29 @@ def results(job_id: str, output: str | None, unordered: bool, rerun_lost: bool) 
       tiflow job results nightly -o table
     """
     client = connect()
+    outlast_outages()
     with open_results(output or "-") as file, _explaining(client, job_id):
         assert file is not None
         found = client.results(job_id, ordered=not unordered, outcomes=True, pickles=False, rerun_lost=rerun_lost)
         if file is not sys.stdout.buffer or (format := _format()) in ("json", "jsonl"):
             states = write_results(file, found)
         elif format in ("table", "wide"):
-            show_results(client, job_id, ended := list(found))
-            states = {one.state for one in ended}
+            states = _show_first(client, job_id, found)
         else:
             states = set()
             for one in found:
                 print_record(_with_named_floats(one), task_name(one))
                 states.add(one.state)
     return 0 if states <= {"succeeded"} else 1
+
+
+def _show_first(client: "Client", job_id: str, found: "Iterator[Result]") -> set[str]:
+    """Print a table of the first results. Return the states of all results, up to the first that did not succeed."""
+    first = list(islice(found, PAGE + 1))
+    show_results(client, job_id, first[:PAGE])
+    if len(first) > PAGE:
+        note(f"these are the first {PAGE} results; without -o, all are printed")
+    return {one.state for one in islice((one for one in chain(first, found) if not one.ok), 1)}
 
 
 def show_results(client: "Client", job_id: str, found: "Sequence[Result]") -> None:

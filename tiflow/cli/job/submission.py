@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.failures import summary
 from tiflow.cli.job.results import open_results, output_option, show_results, write_results
 from tiflow.cli.job.text import verdict
@@ -54,7 +54,9 @@ def run(
     """
     if detach and output is not None:
         raise click.UsageError("--detach does not wait for results; use --output with `tiflow job results`")
-    spec = _load(file, job_id, project, sets)
+    if output == "-" and given().format not in ("table", "wide"):
+        raise click.UsageError("--output - prints the results as JSON lines; remove -o and --json, or name a file")
+    spec, project = _load(file, job_id, project, sets)
     client = connect()
     with open_results(None if dry_run else output) as results_file:
         with errors_name(file):
@@ -65,6 +67,7 @@ def run(
         if detach:
             _print_id(handle)
             return 0
+        outlast_outages()
         info, states = _follow(handle), set()
         if results_file is not None:
             states = write_results(results_file, handle.results(outcomes=True, pickles=False))
@@ -113,7 +116,7 @@ def submit(
         raise click.UsageError("Missing argument 'FILE'.")
     if from_job and dry_run:
         raise click.UsageError("--dry-run cannot check the checkpoints of --from; remove one of them")
-    spec = None if file is None else _load(file, job_id, project, sets)
+    spec, project = (None, project) if file is None else _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file or f"job {from_job}"):
         if spec is None:
@@ -156,7 +159,7 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     """
     from tiflow.client.options import in_project
 
-    spec = _load(file, job_id, project, sets)
+    spec, project = _load(file, job_id, project, sets)
     client = connect()
     with errors_name(file):
         spec = in_project(spec, project, client.get(job_id).project)
@@ -170,17 +173,17 @@ def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
         echo(f"the job is {change.state}; `tiflow job {remedy} {job_id}` continues it", err=True)
 
 
-def _load(file: str, job_id: str, project: str, sets: tuple[str, ...]) -> "JobSpec":
+def _load(file: str, job_id: str, project: str, sets: tuple[str, ...]) -> "tuple[JobSpec, str]":
     """Load a job file. Warn about groups without tasks, because a misspelled pattern matches nothing."""
     from tiflow.spec.sources import with_items
 
-    described = load(file, job_id, project, sets)
+    described, project = load(file, job_id, project, sets)
     spec = with_items(described)
     for group, ready in zip(described.groups, spec.groups, strict=True):
         if not ready.count:
             reason = f"no file matches {group.items_glob}" if group.items_glob else "the list of items is empty"
             echo(f"warning: group {group.name} has no tasks: {reason}", err=True)
-    return spec
+    return spec, project
 
 
 def _print_id(handle: "JobHandle") -> None:

@@ -49,8 +49,12 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
     rows = client.tasks(job_id, group=group, start=start, limit=1 if states or executor else limit)  # checks options
     info = client.get(job_id)
     if executor:
-        found = each_task(client, info, group, states or set(STATES) - {"waiting", "skipped"}, start)
+        found = each_placed_task(client, info, group, states, start)
         rows = tuple(islice((one for one in found if one.executor == executor), limit))
+        if not rows:  # a task may have run on an executor that is no longer listed
+            from tiflow.spec.executors import by_name, find
+
+            find(by_name(client.executors()), executor)
     elif states:
         rows = tuple(islice(each_task(client, info, group, states, start, limit), limit))
     if print_data(rows, map(task_name, rows)):
@@ -70,6 +74,8 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
             for one in rows
         ],
     )
+    if not rows and (states or executor):
+        note("no task matches")
     for reason in sorted({one.missing for one in rows} - {""}):
         echo(f"some measurements are unknown: {reason}", err=True)
     totals = [one.total for one in info.groups if group in ("", one.name)]
@@ -137,12 +143,29 @@ def each_task(
 ) -> "Iterator[TaskInfo]":
     """Yield the tasks in these states, group by group. Without `states`, yield all tasks."""
     for one in groups_of(info, group):
-        counts = {state: getattr(one, "running" if state == "placed" else state) for state in states}
-        index = start if not states or any(counts.values()) else one.total
-        while index < one.total:
-            found = client.tasks(info.id, group=one.name, state=states, start=index, limit=page)
-            yield from found
-            index = found[-1].index + 1 if len(found) == page else one.total
+        yield from _pages(client, info.id, one, states, range(start, one.total), page)
+
+
+def each_placed_task(
+    client: "Client", info: "JobInfo", group: str, states: Collection[str], start: int = 0
+) -> "Iterator[TaskInfo]":
+    """Like `each_task`, without the tasks that were never placed. There may be millions of them."""
+    cursors = client._cursors(info.id, info.uid)
+    for one in groups_of(info, group):
+        yield from _pages(client, info.id, one, states, range(start, cursors.get(one.name, 0)), PAGE)
+
+
+def _pages(
+    client: "Client", job_id: str, group: "GroupProgress", states: Collection[str], indexes: range, page: int
+) -> "Iterator[TaskInfo]":
+    if states and not any(getattr(group, "running" if state == "placed" else state) for state in states):
+        return
+    index = indexes.start
+    while index < indexes.stop:
+        limit = min(page, indexes.stop - index)
+        found = client.tasks(job_id, group=group.name, state=states, start=index, limit=limit)
+        yield from (task for task in found if task.index in indexes)
+        index = found[-1].index + 1 if len(found) == limit else indexes.stop
 
 
 def _measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:

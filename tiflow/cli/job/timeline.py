@@ -14,6 +14,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.job.text import task_name
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, json_line, note, print_data, print_table, span, when
+from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument
 from tiflow.values import parse_duration_ms
 
@@ -28,7 +29,12 @@ BAD = ("failed", "lost")
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--from", "begin", metavar="DURATION", help="Begin this long after the submission, for example 10m.")
 @click.option("--to", "end", metavar="DURATION", help="End this long after the submission.")
-@click.option("--chrome", metavar="FILE", help="Write a trace to FILE, for Perfetto and chrome://tracing.")
+@click.option(
+    "--chrome",
+    type=OutputPath(allow_dash=True),
+    metavar="FILE",
+    help="Write a trace for Perfetto and chrome://tracing to FILE; -: stdout.",
+)
 def timeline(job_id: str, begin: str | None, end: str | None, chrome: str | None) -> None:
     """Show when the tasks of a job ran on each executor.
 
@@ -52,8 +58,8 @@ def timeline(job_id: str, begin: str | None, end: str | None, chrome: str | None
     by_executor = dict(sorted(by_executor.items()))
     if chrome is not None:
         _write(chrome, json_line({"traceEvents": list(_trace_events(by_executor, zero_ms, now_ms))}))
-        note(f"wrote {len(found.bars)} bars to {chrome}; open it with Perfetto")
-    if not print_data(found, by_executor) and chrome is None:
+        note(f"wrote {len(found.bars)} bars to {'stdout' if chrome == '-' else chrome}; open it with Perfetto")
+    if chrome != "-" and not print_data(found, by_executor) and chrome is None:
         if by_executor:
             to_ms = zero_ms + until_ms if until_ms else max(now_ms, *(_times(bar, now_ms)[1] for bar in found.bars))
             _draw(by_executor, zero_ms, zero_ms + after_ms, max(to_ms, zero_ms + after_ms + 1), now_ms)
@@ -134,6 +140,9 @@ def _in_lanes(bars: "Sequence[Attempt]", now_ms: int) -> "Iterator[tuple[int, At
 
 
 def _write(path: str, data: bytes) -> None:
+    if path == "-":
+        echo(data.decode().rstrip("\n"))
+        return
     try:
         with open(path, "wb") as file:
             file.write(data)

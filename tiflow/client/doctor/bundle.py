@@ -16,9 +16,9 @@ from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
-from tiflow.security.files import write_file
-from tiflow.security.redaction import HIDDEN, redact, redact_value
+from tiflow.security.files import write_output
 from tiflow.spec.diagnosis import Finding, HostInfo
+from tiflow.spec.masking import MASK, masked, masked_text
 from tiflow.spec.overview import Overview
 from tiflow.spec.views import JobPage
 
@@ -32,13 +32,13 @@ def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, finding
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=1) as archive:
         for name, value in _parts(masters, facts, findings):
             if isinstance(value, TiflowError):
-                reason = "needs the role admin" if isinstance(value, PermissionDenied) else redact(str(value))
+                reason = "needs the role admin" if isinstance(value, PermissionDenied) else masked_text(str(value))
                 missing.append(f"{name}: {reason}")
             else:
                 _add(archive, name, value)
         _add(archive, "missing.txt", "".join(f"{line}\n" for line in missing))
     try:
-        write_file(Path(path), buffer.getvalue())
+        write_output(Path(path), buffer.getvalue())
     except OSError as error:
         raise FailedPrecondition(
             f"bundle = {path}: cannot be written ({error.strerror}); name another file"
@@ -47,11 +47,11 @@ def write_bundle(path: str, masters: MasterChannel | None, facts: Facts, finding
 
 
 def _add(archive: tarfile.TarFile, name: str, value: Any) -> None:
-    """Everything passes here, so that no part can miss the redaction."""
+    """Everything passes here, so that no part can miss the masking."""
     if isinstance(value, str):
-        data = redact(value).encode(errors="replace")
+        data = masked_text(value).encode(errors="replace")
     else:
-        data = msgspec.json.format(msgspec.json.encode(redact_value(value))) + b"\n"
+        data = msgspec.json.format(msgspec.json.encode(masked(value))) + b"\n"
     member = tarfile.TarInfo(f"tiflow-doctor/{name}")
     member.size, member.mode, member.mtime = len(data), 0o600, int(time.time())
     archive.addfile(member, io.BytesIO(data))
@@ -103,9 +103,9 @@ def _parts(masters: MasterChannel | None, facts: Facts, findings: tuple[Finding,
 def _without_task_output(reply: Any) -> Any:
     """Errors end with the last line that a task has printed, which may show its environment."""
     if isinstance(reply, JobPage):
-        return [replace(job, error=job.error and HIDDEN, waiting=(), members=(), spec=None) for job in reply.jobs]
+        return [replace(job, error=job.error and MASK, waiting=(), members=(), spec=None) for job in reply.jobs]
     if isinstance(reply, Overview):
-        problems = (replace(one, reason=HIDDEN) if one.kind == "job" else one for one in reply.problems)
+        problems = (replace(one, reason=MASK) if one.kind == "job" else one for one in reply.problems)
         return replace(reply, problems=tuple(problems))
     return reply
 

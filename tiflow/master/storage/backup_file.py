@@ -62,7 +62,7 @@ def value_parts(name: str, value: bytes) -> Iterator[bytes]:
 
 def save(parts: Iterable[bytes], path: Path) -> Backup:
     """Write a streamed backup to a new file, which only its owner can read. Raises AlreadyExists, OSError."""
-    if path.exists():
+    if os.path.lexists(path):
         raise AlreadyExists(f"{path} already exists; use another file")
     with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as directory:
         draft = Path(directory, "draft")
