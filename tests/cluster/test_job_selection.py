@@ -127,7 +127,7 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
         (["delete", "new-red", "--dry-run", "-q"], 5, "would not delete job new-red"),
         (["cancel", "--all", "--project", "rde", "--yes"], 3, "--project rde: not found"),
         (["wait", "new-red", "--timeout", "nan"], 2, "nan is not a number of seconds"),
-        (["tasks", "new-red", "--start", "9" * 30], 2, "has a number above"),
+        (["tasks", "new-red", "--start", "9" * 30], 2, "a number is too large"),
         (["cancel", "--all", "--project", "red", "--yes", "--dry-run"], 0, "would cancel 1 job with 1 task"),
         (["delete", "--all", "--yes", "--label", "archive=down"], 7, "archived jobs are missing"),
         (["wait", "new-red", "old-red", "--timeout", "0"], 8, "job old-red is Canceled"),

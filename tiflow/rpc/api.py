@@ -781,7 +781,7 @@ def encode_request(request: Request[Any]) -> bytes:
     try:
         return encode(request)
     except OverflowError:
-        raise InvalidArgument(f"{request!r:.200}: has a number above 2**63; use a smaller one") from None
+        raise InvalidArgument(f"{request!r:.200}: a number is too large; use one below 2**63") from None
 
 
 def path(kind: type[Request[Any]]) -> str:

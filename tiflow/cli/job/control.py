@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.cli.command import command
-from tiflow.cli.connection import connect
+from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
 from tiflow.cli.names import JOB
@@ -187,6 +187,7 @@ class _TimedOut(TiflowError):
 
 
 def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
+    outlast_outages(timeout_s)
     client, began_s, states = connect(), time.monotonic(), set()
 
     def ended(id: str) -> "JobInfo":
