@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 
 import tiflow
-from tests.cluster.harness import Cluster, eventually
+from tests.cluster.harness import SLOWDOWN, Cluster, eventually
+from tiflow.cli.main import main
 from tiflow.client.events import EventReader
+from tiflow.rpc import api
 
 
-def test_each_outage_is_named_and_no_event_is_lost(new_cluster: Callable[..., Cluster], popen, tmp_path: Path):
+def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path: Path, monkeypatch, capfd):
     cluster = new_cluster(executors=1)
     client, first = cluster.client(), cluster.wait_leader()
     second, third = (name for name in cluster.masters if name != first)
@@ -60,6 +62,35 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster: Callable[..., Cl
     assert " leader " not in output
     output = shows("status", 1, "no quorum", f"Last known state, from {last}", "1 failed", "Throughput unknown")
     assert "free" not in output
+    assert "tiflow job errors a --stale" in output
+    for command, text in {
+        "job list": "a Failed",
+        "job get a": "first failed: main/0",
+        "job errors a b": "exit code 3: no file",
+        "job tasks a -o wide": "exit code 3: no file",
+        "job attempts a": "exit code 3: no file",
+        "job events a": "1 task ",
+        "job timeline a": "e1",
+        "executor list": "alive,health-unknown",
+        "executor get e1 --json": '"connected":null',
+        "executor tasks e1": "has no tasks",
+        "schedule list": "NAME",
+        "project list": "default",
+    }.items():
+        shows(f"{command} --stale", 0, f"no leader; last known state, from {last}, as of", text)
+    for name, value in cluster.client_environment().items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("tiflow.rpc.channel.SLOW_S", 0.0)
+    monkeypatch.setattr("tiflow.rpc.channel.TIMEOUT_S", 0.5 * SLOWDOWN)
+    assert main(["job", "list"]) == 7
+    waits, error = capfd.readouterr().err.splitlines()[-2:]
+    assert waits.startswith("waiting for a leader: no quorum")
+    assert error.endswith(waits.removeprefix("waiting for a leader"))
+    assert "--stale" in error
+    client._masters.stale_address = cluster.addresses[last]
+    with pytest.raises(tiflow.Unavailable):  # only the methods that show the state
+        client._masters.call(api.ListTokens(), timeout_s=0.2)
+    client._masters.stale_address = ""
     shows("events", 0, "job b submitted", f"leader {leader} lost")
     eventually(lambda: f"{leader} lost" in followed("leader"))
 

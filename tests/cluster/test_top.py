@@ -130,7 +130,15 @@ def test_a_night_with_top(one_master: Cluster, terminal: Terminal, tmp_path: Pat
     terminal.start("job list --watch", "talker")
     client.run_command(["true"], id="newcomer")
     assert terminal.press(expect="newcomer").count("talker") == 1
+    client.run_command(["true"], id="w" * 60, resources={"gpu": 1})
+    assert "…\n" in terminal.press(expect="w" * 60)
+    cluster.kill("m1")
+    screen = terminal.press(expect="s old:")
+    assert "talker" in screen
+    assert "check these addresses" in " ".join(screen.split())
+    cluster.restart("m1")
     terminal.tmux("send-keys", "C-c")
+    assert "…\n" in terminal.start("job list; echo done$?", "done0")
 
     terminal.start("top", "q quit")
     pid = terminal.child()

@@ -244,7 +244,9 @@ class Client:
         """Return the state of each master, or only of the one that answers if `all` is False."""
     async def overview(self) -> ClusterOverview:
         """Return the masters, what needs attention, and whether work is going through."""
-    def cluster_events(self, *, job: str = "", tail: int = 100, follow: bool = False) -> AsyncGenerator[ClusterEvent]:
+    def cluster_events(
+        self, *, job: str | Sequence[str] = "", tail: int = 100, follow: bool = False
+    ) -> AsyncGenerator[ClusterEvent]:
         """Yield the recent events of jobs, executors, schedules and the leader, the oldest first."""
     async def dashboard(self, job: str = "", *, with_token: bool = False) -> Dashboard:
         """Return the address of a dashboard that this machine can reach."""

@@ -1,23 +1,43 @@
 """The base classes of commands. They add the options of `options`."""
 
 from collections.abc import Callable
-from functools import partial
 from importlib import import_module
 from typing import Any
 
 import click
 
-from tiflow.cli.options import CONNECTION, OUTPUT, WATCH, given
+from tiflow.cli.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
 from tiflow.startup import importing
+
+#: commands of other tools, and ours for the same purpose
+_HABITS = {
+    **dict.fromkeys(("status", "describe", "show", "inspect"), "get"),
+    **dict.fromkeys(("stop", "kill"), "cancel"),
+    **dict.fromkeys(("rm", "remove"), "delete"),
+    "ls": "list",
+    "logs": "log",
+    "log": "logs",
+}
 
 
 class Command(click.Command):
-    """A command. One that only `reads` has --watch; a `local` one needs no cluster."""
+    """A command. One that only `reads` has --watch, and with `stale` also --stale. For one that `follows` changes by
+    itself, --watch means --follow. A `local` one needs no cluster."""
 
-    def __init__(self, *args: Any, reads: bool = False, local: bool = False, **settings: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        reads: bool = False,
+        stale: bool = False,
+        follows: bool = False,
+        local: bool = False,
+        **settings: Any,
+    ) -> None:
         super().__init__(*args, **settings)
-        self.reads, self.local = reads, local
-        self._output = (*OUTPUT, WATCH) if reads else OUTPUT
+        self.reads, self.stale, self.follows, self.local = reads, stale, follows, local
+        has_output = any("--output" in one.opts for one in self.params)
+        optional = ((WATCH, reads), (FOLLOW, follows), (STALE, stale), (LONG_FORMAT, not has_output))
+        self._output = (*OUTPUT, *(option for option, has in optional if has))
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         return [*super().get_params(ctx), *self._output, *(() if self.local else CONNECTION)]
@@ -33,11 +53,30 @@ class Command(click.Command):
             formatter.write_text("`tiflow --help` has --context, --master-addrs and other connection options.")
 
     def invoke(self, ctx: click.Context) -> Any:
-        if self.reads and given().watch:
+        options, run = given(), super().invoke
+        if ctx.parent is None:  # the root only takes the options for its commands
+            return run(ctx)
+        if options.stale and not self.stale:
+            ctx.fail("--stale: this command does not have it")
+        if options.watch and not (self.reads or self.follows):
+            ctx.fail("--watch: this command does not have it")
+        if options.watch and self.follows:
+            options.watch = False
+            ctx.params |= {"follow": True} if "follow" in ctx.params else {}
+
+        def once() -> Any:
+            if options.stale:
+                from tiflow.cli.connection import connect
+                from tiflow.cli.outage import allow_stale
+
+                allow_stale(connect())
+            return run(ctx)
+
+        if options.watch:
             from tiflow.cli.watch import watch
 
-            return watch(partial(super().invoke, ctx))
-        return super().invoke(ctx)
+            return watch(once)
+        return once()
 
 
 class Group(click.Group):
@@ -45,8 +84,17 @@ class Group(click.Group):
 
     command_class = Command
 
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        name, names = args[0], self.list_commands(ctx)
+        if name not in names and not (ctx.resilient_parsing or name.startswith("-")):
+            from difflib import get_close_matches
 
-class LazyGroup(click.Group):
+            similar = _HABITS[name] if _HABITS.get(name) in names else " or ".join(get_close_matches(name, names, 2))
+            ctx.fail(f"No such command {name!r}" + (f" (did you mean {similar}?)" if similar else ""))
+        return super().resolve_command(ctx, args)
+
+
+class LazyGroup(Group):
     """A group that imports a command when it is used. `paths`: MODULE:NAME of each command, in the order of the
     help."""
 
@@ -64,14 +112,6 @@ class LazyGroup(click.Group):
         with importing():
             found: click.Command = getattr(import_module(module), name)
         return found
-
-    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
-        if args[0] not in self._paths and not (ctx.resilient_parsing or args[0].startswith("-")):
-            from difflib import get_close_matches
-
-            similar = " or ".join(get_close_matches(args[0], self._paths, 2))
-            ctx.fail(f"No such command {args[0]!r}" + (f" (did you mean {similar}?)" if similar else ""))
-        return super().resolve_command(ctx, args)
 
 
 class CommandGroup(Group, Command):

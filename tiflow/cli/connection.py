@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.cli.options import given
+from tiflow.cli.outage import explain_outages
 from tiflow.cli.output import echo
 from tiflow.startup import importing
 
@@ -19,9 +20,12 @@ WATCH_S = 4.0  #: time after which --watch shows an outage, and no longer its la
 
 def connect(timeout_s: float | None = None) -> "Client":
     """Return a client for the cluster that the options name. It is closed when the command ends."""
-    root = click.get_current_context().find_root()
+    context = click.get_current_context()
+    root = context.find_root()
     if (key := f"{__name__}.{timeout_s}") not in root.meta:
         root.meta[key] = root.with_resource(_new_client(timeout_s))
+        if timeout_s is None:  # otherwise the command has its own way to show an outage
+            explain_outages(root.meta[key], getattr(context.command, "stale", False))
     client: Client = root.meta[key]
     return client
 

@@ -22,13 +22,13 @@ _LEVELS = {
 }
 
 
-@command()
-@click.option("-f", "--follow", "-w", "--watch", is_flag=True, help="Also show new events, until Ctrl-C.")
-@click.option("--job", default="", type=JOB, metavar="ID", help="Only the events of this job.")
+@command(follows=True)
+@click.option("-f", "--follow", is_flag=True, help="Also show new events, until Ctrl-C.")
+@click.option("--job", multiple=True, type=JOB, metavar="ID", help="Only the events of this job; may be repeated.")
 @click.option(
     "--tail", default=100, type=click.IntRange(0, 10_000), metavar="N", help="Number of past events. Default: 100."
 )
-def events(follow: bool, job: str, tail: int) -> None:
+def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
     """Show what has happened to jobs, executors, schedules and the leader.
 
     Any master answers, also without a leader. Each keeps the last 10,000 events in memory. `tiflow job events ID`
@@ -52,7 +52,9 @@ def events(follow: bool, job: str, tail: int) -> None:
         for event in found:
             _show(event)
         if job:
-            note(f"{'' if found else 'no recent events; '}`tiflow job events {job}` shows the whole history")
+            note(
+                f"{'' if found else 'no recent events; '}`tiflow job events {' '.join(job)}` shows the whole history"
+            )
         elif len(found) == tail:
             note(f"these are the last {tail} events; --tail shows more")
 

@@ -1,6 +1,6 @@
 """The commands that show executors: `tiflow executor list`, `get`, `tasks` and `log`."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -9,11 +9,13 @@ import click
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import EXECUTOR
+from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
-from tiflow.cli.several import for_each
+from tiflow.cli.several import for_each, for_each_titled
 from tiflow.terminal import size
 
 if TYPE_CHECKING:
+    from tiflow.spec.attempts import PlacedTask
     from tiflow.spec.views import ExecutorInfo
 
 WIDTH, LABEL_CHARS_MIN = 100, 16
@@ -34,7 +36,7 @@ def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
     return parse_labels(split_commas(pairs), "--label")
 
 
-@command("list", reads=True)
+@command("list", reads=True, stale=True)
 @click.option("--state", metavar="STATE,...", multiple=True, help="alive, draining, drained or gone.")
 @label_option
 def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
@@ -74,7 +76,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         ],
         wide=wide,
     )
-    troubled = [one for one in executors if _conditions(one).keys() - {"drained"}]
+    troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
         note(f"executor {one.name} is {describe(one)}")
     if len(troubled) > REASONS_MAX:
@@ -83,7 +85,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         note("no executor matches" if state or labels else "no executor has registered; see `tiflow executor --help`")
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("names", nargs=-1, required=True, type=EXECUTOR, metavar="NAME...")
 def get(names: tuple[str, ...]) -> int:
     """Show executors in full.
@@ -104,9 +106,9 @@ def get(names: tuple[str, ...]) -> int:
     return for_each(names, partial(find, by_name(connect().executors())), show)
 
 
-@command(reads=True)
-@click.argument("name", type=EXECUTOR)
-def tasks(name: str) -> None:
+@command(reads=True, stale=True)
+@click.argument("names", nargs=-1, required=True, type=EXECUTOR, metavar="NAME...")
+def tasks(names: tuple[str, ...]) -> int:
     """List the tasks that are placed on an executor or run there.
 
     -o name prints the ids of their jobs.
@@ -114,9 +116,11 @@ def tasks(name: str) -> None:
     \b
     Example: tiflow executor tasks e7
     """
-    found = connect().executor_tasks(name)
-    if print_data(found, dict.fromkeys(one.job_id for one in found)):
-        return
+    read = connect().executor_tasks
+    return for_each_titled("executor", names, read, _show_tasks, lambda found: {one.job_id: None for one in found})
+
+
+def _show_tasks(name: str, found: "Sequence[PlacedTask]") -> None:
     print_table(
         ("JOB", "TASK", "ATTEMPT", "STATE", "PLACED"),
         [(one.job_id, f"{one.group}/{one.index}", one.attempt, one.state, when(one.placed_at_ms)) for one in found],
@@ -153,6 +157,8 @@ def _conditions(info: "ExecutorInfo") -> dict[str, str]:
     """Return a word and a description for each special condition."""
     if info.state == "gone":
         return {"drained": "drained"} if info.drain else {}
+    if given().is_stale:
+        return {"health-unknown": "health unknown without a leader"}
     failures = f"{info.failures} failures, last: {info.failure}"
     conditions = {
         "no-session": "" if info.connected else "no session with the leader",

@@ -20,6 +20,7 @@ set_option = click.option(
     help="Override a key of the job file: attempts=5, env.MODE=fast, group.NAME.count=2. "
     "VALUE is TOML, or else a string. May be repeated.",
 )
+_ITEMS = ("items", "items-glob", "items-file")
 _PART = r'"[^"]+"|[^\s."=]+'
 
 
@@ -69,8 +70,13 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
                 raise InvalidArgument(f"--set {setting}: the file has no such [[group]]; {remedy}")
         elif not isinstance(table := table.setdefault(part, {}), dict):
             raise InvalidArgument(f"--set {setting}: {part} is not a table; set it as a whole")
-    if last in ("items", "items-glob", "items-file", "count") and len(parents) == 2 * (parents[:1] == ["group"]):
-        for other in ("items", "items-glob", "items-file", "count"):  # they exclude each other
+    if last in (*_ITEMS, "count") and len(parents) == 2 * (parents[:1] == ["group"]):
+        if last == "count" and (items := next((one for one in _ITEMS if one in table), "")):
+            raise InvalidArgument(
+                f"--set {setting}: the file has {items}, with a task for each item; choose other items instead: "
+                f"""--set '{key.strip().removesuffix("count")}items=["a", "b"]'"""
+            )
+        for other in (*_ITEMS, "count"):  # they exclude each other
             table.pop(other, None)
     is_text = parents[-1:] in (["env"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
     value = _value(text, setting)

@@ -7,7 +7,8 @@ executor start its guardian before gRPC is loaded.
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -47,8 +48,25 @@ COMMANDS = {
 INTERRUPTED, BUG = 130, 70
 
 
+@contextmanager
+def _exit_on_broken_pipe() -> Iterator[None]:
+    """Otherwise click exits with 1, which means that a job has failed."""
+    try:
+        yield
+    except BrokenPipeError:
+        raise click.exceptions.Exit(BROKEN_PIPE) from None
+
+
 class Root(LazyGroup, CommandGroup):
     """Lists its commands without importing them."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with _exit_on_broken_pipe():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        with _exit_on_broken_pipe():
+            return super().invoke(ctx)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list["CompletionItem"]:
         from click.shell_completion import CompletionItem
@@ -65,6 +83,8 @@ class Root(LazyGroup, CommandGroup):
 
 @click.group(
     cls=Root,
+    reads=True,
+    stale=True,
     paths={name: path for name, (path, _) in COMMANDS.items()},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )

@@ -19,6 +19,8 @@ class Options:
     no_headers: bool = False
     utc: bool = False
     watch: bool = False
+    stale: bool = False
+    is_stale: bool = False  #: whether --stale has found no leader
     context: str = ""
     master_addrs: str = ""
     token_file: str = ""
@@ -45,12 +47,17 @@ def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.
     return click.Option(names, expose_value=False, callback=store, **settings)
 
 
+class _Format(click.Choice):  # type: ignore[type-arg]
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(value.removeprefix("="), param, ctx)  # -o=json
+
+
 OUTPUT = (
     _option(
         "format",
         "-o",
         "--format",
-        type=click.Choice(FORMATS),
+        type=_Format(FORMATS),
         metavar="FORMAT",
         help="table, wide (more columns, absolute times), json, jsonl, yaml or name.",
     ),
@@ -60,6 +67,9 @@ OUTPUT = (
     _option("utc", "--utc", is_flag=True, help="Print absolute times in UTC."),
 )
 WATCH = _option("watch", "-w", "--watch", is_flag=True, help="Show each change, until Ctrl-C.")
+FOLLOW = _option("watch", "-w", "--watch", is_flag=True, help="Keep showing what is new.")
+STALE = _option("stale", "--stale", is_flag=True, help="Without a leader, show the last known state of a master.")
+LONG_FORMAT = _option("format", "--output", type=_Format(FORMATS), hidden=True)  #: as in kubectl
 CONNECTION = (
     _option("context", "--context", type=CONTEXT, metavar="NAME", help="Cluster to use. See `tiflow config --help`."),
     _option(

@@ -12,10 +12,11 @@ from typing import Any, TextIO
 
 import click
 
+from tiflow.cli.cells import cut
 from tiflow.cli.options import given
 from tiflow.terminal import escape
 
-BROKEN_PIPE = 1  #: exit code
+BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
 
 
 def echo(text: str = "", *, err: bool = False, bold: bool = False, indent: int = 2) -> None:
@@ -67,12 +68,22 @@ def is_live() -> bool:
     return sys.stdout.isatty() and not shows_data()
 
 
+def terminal_size() -> os.terminal_size:
+    import shutil
+
+    return shutil.get_terminal_size()
+
+
 def print_data(value: Any, names: Iterable[object] | None = None) -> bool:
     """Print a value in the format for programs that was asked for. Return False if none was; the caller then prints
     text.
 
     `names` are the lines of `-o name`. Default: the `id` or the `name` of the value, or of each of its elements.
     """
+    if given().is_stale:
+        from tiflow.spec.stale import without_leader
+
+        value = without_leader(value)
     elements = value if isinstance(value, list | tuple) else [value]
     match given().format:
         case "json":
@@ -141,7 +152,7 @@ def byte_printer(stream: TextIO) -> Callable[[bytes], None]:
 
 def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: Collection[str] = ()) -> None:
     """Print aligned columns, with numbers on the right. There are no frames, so that `grep` and `awk` work.
-    `wide`: the headers of the columns that only `-o wide` shows."""
+    `wide`: the headers of the columns that only `-o wide` shows. Without it, lines are cut to the terminal."""
     shown = [column for column, header in enumerate(headers) if is_wide() or header not in wide]
     headers = [headers[column] for column in shown]
     table = [[escape(str(row[column])) for column in shown] for row in rows]
@@ -150,13 +161,15 @@ def print_table(headers: Sequence[str], rows: Iterable[Sequence[object]], wide: 
         any(map(_is_number, column)) and all(map(_is_number_or_none, column)) for column in zip(*table, strict=True)
     ]
     right = right or [False] * len(headers)
+    columns = terminal_size().columns if is_live() and not is_wide() else 0
 
     def line(cells: Sequence[str]) -> str:
         aligned = [
             cell.rjust(width) if numeric else cell.ljust(width)
             for cell, width, numeric in zip(cells, widths, right, strict=True)
         ]
-        return "  ".join(aligned).rstrip()
+        text = "  ".join(aligned).rstrip()
+        return cut(text, columns) if columns else text
 
     if not given().no_headers:
         echo(line(headers), bold=True)

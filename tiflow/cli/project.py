@@ -56,7 +56,7 @@ def set_(
     _show([info], info)
 
 
-@project.command(name="list", reads=True)
+@project.command(name="list", reads=True, stale=True)
 def list_() -> None:
     """List projects with their usage and quotas.
 
@@ -67,7 +67,7 @@ def list_() -> None:
     _show(list(projects), projects)
 
 
-@project.command(reads=True)
+@project.command(reads=True, stale=True)
 @click.argument("names", nargs=-1, required=True, type=PROJECT, metavar="NAME...")
 def get(names: tuple[str, ...]) -> int:
     """Show projects with their usage and quotas.

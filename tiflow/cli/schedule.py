@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,7 +15,7 @@ from tiflow.cli.names import PROJECT, SCHEDULE
 from tiflow.cli.options import dry_run_option
 from tiflow.cli.output import echo, note, print_data
 from tiflow.cli.schedule_output import in_zone, next_run, print_runs, print_schedule, print_schedules, print_settings
-from tiflow.cli.several import Deleted, for_each
+from tiflow.cli.several import Deleted, for_each, for_each_titled
 from tiflow.errors import TiflowError
 
 if TYPE_CHECKING:
@@ -140,7 +141,7 @@ def _print_saved(info: "ScheduleInfo", done: str, dry_run: bool) -> None:
     print_settings(info, ("paused", "yes" if info.paused else ""), ("times", times))
 
 
-@schedule.command(name="list", reads=True)
+@schedule.command(name="list", reads=True, stale=True)
 def list_() -> None:
     """List schedules.
 
@@ -152,7 +153,7 @@ def list_() -> None:
         print_schedules(schedules)
 
 
-@schedule.command(reads=True)
+@schedule.command(reads=True, stale=True)
 @names_argument
 def get(names: tuple[str, ...]) -> int:
     """Show schedules and their latest runs.
@@ -169,17 +170,25 @@ def get(names: tuple[str, ...]) -> int:
     return for_each(names, connect().schedules.get, show)
 
 
-@schedule.command(reads=True)
-@click.argument("name", type=SCHEDULE)
-def runs(name: str) -> None:
+@schedule.command(reads=True, stale=True)
+@click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
+def runs(names: tuple[str, ...]) -> int:
     """List the runs that a schedule keeps, newest first, and how they have ended.
 
     \b
     Example: tiflow schedule runs nightly
     """
-    info = connect().schedules.get(name)
-    if print_data(info.runs):
-        return
+    get = cache(connect().schedules.get)
+    return for_each_titled(
+        "schedule",
+        names,
+        lambda name: get(name).runs,
+        lambda name, _: _show_runs(get(name)),
+        lambda found: (run.id for run in found),
+    )
+
+
+def _show_runs(info: "ScheduleInfo") -> None:
     print_runs(info.runs)
     if info.last_at_ms and not info.note.startswith("started"):
         note(f"no run at {in_zone(info.last_at_ms, info)}: {info.note}")

@@ -1,11 +1,12 @@
 """Commands that take several names."""
 
-from collections.abc import Callable, Iterable
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, count
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from tiflow.cli.output import print_data, print_error, shows_data
+from tiflow.cli.output import echo, print_data, print_error, shows_data
 from tiflow.errors import OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
 
 T = TypeVar("T")
@@ -18,8 +19,44 @@ class Deleted(Struct, frozen=True):
     deleted: bool = True
 
 
+class Named(Struct, Generic[T], frozen=True):
+    """The data for one of several names, if it does not contain that name."""
+
+    name: str
+    value: T
+
+
+def for_each_titled(
+    kind: str,
+    names: Sequence[str],
+    call: Callable[[str], T],
+    show: Callable[[str, T], None],
+    lines: Callable[[T], Iterable[object]] = lambda _: (),
+) -> int:
+    """Like `for_each`, for values that do not say whose they are. If there are several names, each value gets a
+    title, or is `Named`. `lines` returns its lines of `-o name`."""
+    if len(names) == 1:
+        if not print_data(value := call(names[0]), lines(value)):
+            show(names[0], value)
+        return 0
+    shown = count()
+
+    def titled(one: Named[T]) -> None:
+        if next(shown):
+            echo()
+        echo(f"{kind} {one.name}:", bold=True)
+        show(one.name, one.value)
+
+    return for_each(names, lambda name: Named(name, call(name)), titled, lines=lambda one: lines(one.value))
+
+
 def for_each(
-    names: Iterable[str], call: Callable[[str], T], show: Callable[[T], None], *, as_list: bool = False
+    names: Iterable[str],
+    call: Callable[[str], T],
+    show: Callable[[T], None],
+    *,
+    as_list: bool = False,
+    lines: Callable[[T], Iterable[object]] | None = None,
 ) -> int:
     """Call `call` once for each name, and `show` its value or print all values as data: as a list if several names
     were given, or with `as_list`. Return the exit code of the first error, after trying the other names. Raises the
@@ -46,5 +83,5 @@ def for_each(
         is_complete = not code
     finally:
         if values or (is_list and is_complete):  # an empty list would say that there are none
-            print_data(values if is_list else values[0])
+            print_data(values if is_list else values[0], chain(*map(lines, values)) if lines else None)
     return code

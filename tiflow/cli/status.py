@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.marks import echo_parts, has_symbols, mark
+from tiflow.cli.outage import known_at_ms
 from tiflow.cli.output import echo, is_live, is_wide, print_data, span, when
 from tiflow.spec.health import leader_of, role_of
 
@@ -86,13 +87,12 @@ def _show_masters(overview: "ClusterOverview") -> None:
 def _show_work(overview: "ClusterOverview") -> None:
     slots, total = overview.slots, sum(overview.slots.values())
     if overview.stale:
-        known_at_ms = overview.changed_at_ms if overview.age_ms is None else overview.now_ms - overview.age_ms
-        if not known_at_ms or not overview.revision:
+        if not (at_ms := known_at_ms(overview)):
             _field("Executors", "unknown")
             _field("Jobs", f"unknown: {overview.answered_by} has not heard from a leader since it started")
             return
         echo()
-        echo_parts((f"Last known state, from {overview.answered_by}, as of {when(known_at_ms)}:", "warning"))
+        echo_parts((f"Last known state, from {overview.answered_by}, as of {when(at_ms)}:", "warning"))
     others = {} if overview.stale else {name: slots[name] for name in ("free", "drained", "unavailable")}
     _field("Executors", _counts(overview.executors) or "0 alive")
     _field("Slots", f"{slots['used']:,} of {total:,} in use", f", {rest}" if (rest := _counts(others)) else "")
@@ -101,6 +101,7 @@ def _show_work(overview: "ClusterOverview") -> None:
     _field("Tasks", f"{overview.tasks_waiting:,} waiting")
     if overview.stale:
         _field("Throughput", "unknown without a leader")
+        _field("Details", "tiflow job list --stale; tiflow executor list --stale")
         return
     _show_throughput(overview.throughput, overview.now_ms)
     if overview.warning:

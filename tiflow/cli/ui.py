@@ -4,6 +4,7 @@ import html
 import os
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -12,8 +13,10 @@ from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, note, print_data
+from tiflow.errors import Unavailable
 from tiflow.security.files import config_dir, write_file
 
+CHECK_S = 2.0
 BROWSER_S = 1.0  #: some browsers return only when they are closed
 
 
@@ -33,6 +36,9 @@ def ui(job_id: str, no_browser: bool, show_token: bool) -> None:
     """
     from msgspec.structs import replace
 
+    if job_id:
+        with suppress(Unavailable):  # the dashboard also works without a leader
+            connect(CHECK_S).get(job_id)
     found = connect().dashboard(job_id, with_token=True)
     shown = found if show_token else replace(found, login_url="")
     if print_data(shown, [shown.login_url or shown.url]):

@@ -1,7 +1,6 @@
 """--watch: repeats a command."""
 
 import io
-import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -10,8 +9,9 @@ from typing import NoReturn
 
 import click
 
+from tiflow.cli.cells import cut, width_of, wrap
 from tiflow.cli.options import given
-from tiflow.cli.output import end_with_reader, is_live, local_time, print_error
+from tiflow.cli.output import end_with_reader, is_live, local_time, print_error, span, terminal_size
 from tiflow.errors import Throttled, Unavailable
 
 PERIOD_S = 1.0
@@ -22,6 +22,7 @@ def watch(run: Callable[[], object]) -> NoReturn:
     """Redraw the output of `run` on a terminal; elsewhere, print it whenever it changes. An outage is shown, and
     ends the command only if no master has ever answered. Raises the other errors of `run`."""
     previous: tuple[str, str] | None = None
+    last, last_s = "", 0.0  #: the last whole output, and its time
     context, redraws = click.get_current_context(), is_live()
     context.color = redraws or None
     end_with_reader()
@@ -32,12 +33,15 @@ def watch(run: Callable[[], object]) -> NoReturn:
             with redirect_stdout(out), redirect_stderr(err):
                 run()
             current = out.getvalue(), err.getvalue()
+            last, last_s = current[0], time.monotonic()
         except (Unavailable, Throttled) as error:  # without what it has printed so far, which is incomplete
             if previous is None:
                 raise
             with redirect_stderr(err := _Capture(False)):
                 print_error(error)
-            current = err.getvalue() * redraws, err.getvalue()
+            banner = "\n".join(wrap(err.getvalue(), terminal_size().columns))
+            kept = f"{banner}\nThis view is {span(round(time.monotonic() - last_s))} old:\n{last}"
+            current = kept * redraws, err.getvalue()
         if redraws:
             _draw(f"{context.command_path}, {local_time(int(time.time()) * 1_000)}; Ctrl-C ends it", current[0])
         elif current != previous:
@@ -61,9 +65,16 @@ class _Capture(io.StringIO):
         return self._is_terminal
 
 
+def _fitted(line: str, width: int) -> str:
+    """A line that is cut loses its colors."""
+    plain = click.unstyle(line).expandtabs()
+    return line if width_of(plain) <= width else cut(plain, width)
+
+
 def _draw(title: str, text: str) -> None:
-    lines, height = [title, "", *text.splitlines()], max(4, shutil.get_terminal_size().lines - 1)
+    size = terminal_size()
+    lines, height = [title, "", *text.splitlines()], max(4, size.lines - 1)
     if len(lines) > height:
         lines[height - 1 :] = [f"… and {len(lines) - height + 1} more lines"]
-    frame = "".join(f"{_CLEAR_LINE}{line}\n" for line in lines)
+    frame = "".join(f"{_CLEAR_LINE}{_fitted(line, size.columns)}\n" for line in lines)
     print(_HOME + _NO_WRAP + frame + _WRAP + _CLEAR_BELOW, end="", flush=True)

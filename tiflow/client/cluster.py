@@ -166,21 +166,23 @@ class ClusterMethods:
             found = ClusterOverview(**fields, masters=masters, answered_by=leader.name, stale=False, age_ms=0)
         return replace(found, alerts=alerts_of(found))
 
-    def cluster_events(self, *, job: str = "", tail: int = 100, follow: bool = False) -> Iterator[ClusterEvent]:
+    def cluster_events(
+        self, *, job: str | Sequence[str] = "", tail: int = 100, follow: bool = False
+    ) -> Iterator[ClusterEvent]:
         """Yield the recent events of jobs, executors, schedules and the leader, the oldest first.
 
         Any master answers, also without a leader. Each keeps 10,000 events in memory; `events` has the whole history
         of a job.
 
         Args:
-            job: Only the events of the job with this id.
+            job: Only the events of the job with this id, or of several jobs.
             tail: Maximum number of past events.
             follow: Whether to wait for new events forever, also while no master answers. No event is lost or
                 repeated when a master fails, unless the event "reset" says so.
         """
         from tiflow.client.events import EventReader
 
-        check_type("job", job, str)
+        check_type("job", job, str | Sequence[str])
         check_type("tail", tail, int)
         return EventReader(self._masters, job, tail).read(follow=follow)
 

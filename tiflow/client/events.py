@@ -1,7 +1,7 @@
 """Reads the events of the cluster from any master, and continues at another one if that fails."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from heapq import merge
 
@@ -17,14 +17,15 @@ from tiflow.spec.views import MasterInfo
 
 STREAM_S = 3.0  #: time after which a master is chosen again, because a silent one may hang
 PAUSE_S = 0.1
+TAIL_MAX = 10_000
 
 
 class EventReader:
     """The position in the events is a revision. Leaders are not in the log, so their position is a term."""
 
-    def __init__(self, masters: MasterChannel, job: str, tail: int) -> None:
+    def __init__(self, masters: MasterChannel, job: str | Sequence[str], tail: int) -> None:
         self._masters = masters
-        self._job = job
+        self._jobs = set(filter(None, [job] if isinstance(job, str) else job))
         self._tail = tail
         self._revision: int | None = None
         self._term = 0
@@ -67,12 +68,12 @@ class EventReader:
             self._revision, self._term = 0, 0
             yield [_now("stream", "", "reset", "this is another cluster; its events follow")]
         self._cluster_id = master.cluster_id or self._cluster_id
-        if not self._job and not self._names.keys() >= {name for _, name, _ in master.leaders}:
+        if not self._jobs and not self._names.keys() >= {name for _, name, _ in master.leaders}:
             self._names = {name: name for _, name, _ in master.leaders}
             self._names |= {one.address: one.name for one in self._masters.call(api.RaftStatus(all=True))}
         is_first = True
         for events, batch in self._batches():
-            leaders = list(self._leader_events(master)) if is_first and not self._job else []
+            leaders = list(self._leader_events(master)) if is_first and not self._jobs else []
             events = list(merge(events, leaders, key=lambda event: event.at_ms))
             if self._revision is None:
                 events = events[max(0, len(events) - self._tail) :]
@@ -88,13 +89,17 @@ class EventReader:
         """Yield the events of each whole batch, and its last message."""
         masters, kind = self._masters, api.WatchEvents
         events: list[ClusterEvent] = []
-        address, request = masters.preferred, kind(self._revision, self._tail, self._job)
+        address, request = masters.preferred, kind(self._revision, self._tail, next(iter(self._jobs), ""))
+        if filters := len(self._jobs) > 1:  # a master selects only one job
+            request = kind(self._revision, self._tail and TAIL_MAX)
         method = masters.channel(address).unary_stream(api.path(kind))
         call = method(api.encode_request(request), timeout=STREAM_S, metadata=masters.metadata(address))
         try:
             for message in call:
                 batch = api.decode_reply(kind, message)
-                events += batch.events
+                events += (
+                    one for one in batch.events if not filters or (one.kind == "job" and one.name in self._jobs)
+                )
                 if batch.revision is not None:
                     yield events, batch
                     events = []

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_reads import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.rpc.executor_routes import Canceled
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.views import TaskInfo
@@ -42,6 +42,8 @@ def read_logs(client: JobMethods, channels: ExecutorChannels, id: str, request: 
         unanswered: Unavailable | None = None
         for executor in alive_first(client.executors(), task.executor if task is not None else ""):
             rest = rests.setdefault(executor.uid, copy(request))
+            if not rest.offsets:
+                rest.attempt = request.attempt or latest_attempt(task)
             try:
                 for chunk in channels.logs(executor.address, executor.uid, rest):
                     yield LogChunk(chunk.stream, chunk.data, chunk.attempt, chunk.at_ms or None)

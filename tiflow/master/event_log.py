@@ -1,7 +1,6 @@
 """The recent events of the cluster, for `tiflow events`. Unlike `feed`, it has each change, and no counters."""
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from itertools import takewhile
@@ -16,11 +15,11 @@ from tiflow.sched.model import Job
 from tiflow.sched.schedules import is_blocked
 from tiflow.security.principal import Caller
 from tiflow.spec.events import KEPT_MAX, ClusterEvent, EventBatch
+from tiflow.terminal import singular
 
 BATCH_MAX = 500
 MESSAGE_CHARS_MAX = 300
 POLL_S = 0.1  #: polling adds nothing to the time of `apply`
-_ONE_TASK = re.compile(r"^1 tasks( have)?")
 
 
 class EventLog:
@@ -95,7 +94,7 @@ def _changes(draft: Draft, command: AnyCommand) -> Iterator[tuple[str, str, str,
             # the texts of the history are a part of the log's format
             change, message = (
                 event.kind,
-                _ONE_TASK.sub(lambda one: "1 task has" if one[1] else "1 task", event.message),
+                singular(event.message),
             )
             if change == "ended":
                 change, _, message = message.partition(": ")

@@ -36,6 +36,7 @@ from tiflow.master.slices import next_turn
 from tiflow.master.state_reader import StateReader, current_principal, reads_stale
 from tiflow.rpc.api import (
     METHODS,
+    STALE_READS,
     CloneJob,
     CreateSchedule,
     DeleteSchedule,
@@ -114,6 +115,8 @@ class Api:
         principal = caller.principal
         current_caller.set(principal.name)
         current_principal.set(principal)
+        if caller.accepts_stale:
+            reads_stale.set(kind in STALE_READS)
         try:
             right = rights.check(principal, kind.__name__)
             check_request_size(kind, data)

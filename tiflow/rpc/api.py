@@ -770,6 +770,11 @@ class ReadValue(Request[bytes | None], frozen=True):
 
 
 METHODS: dict[str, type[Request[Any]]] = {kind.__name__: kind for kind in Request.__subclasses__()}
+#: the methods that a follower answers from its own copy if the caller asks for it
+STALE_READS = frozenset((
+    GetJob, ListJobs, ListTasks, GetAttempts, GetErrors, GetTimeline, JobEvents, GetJobStory, ListExecutors,
+    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects,
+))  # fmt: skip
 
 encode = msgpack.Encoder().encode
 

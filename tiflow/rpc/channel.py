@@ -5,6 +5,7 @@ the leader's address (NotLeader), which is tried next. A follower forwards calls
 makes many calls looks for the leader in the background.
 """
 
+import os
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -26,7 +27,7 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
-from tiflow.rpc.callers import AUTHORIZATION, USER, own_name
+from tiflow.rpc.callers import AUTHORIZATION, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.rpc.tls import Tls, fetch_authority, open_channel
 from tiflow.security.tokens import ClientToken
@@ -38,6 +39,7 @@ TIMEOUT_S = 15.0
 ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves time for others
 FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tried yet
 STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
+SLOW_S = 2.0  #: time after which a person is told why a call waits
 BREAKS_MAX = 2
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5
 LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
@@ -107,6 +109,9 @@ class MasterChannel:
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[str, Any] = {}  #: address → channel
         self.preferred = self.addresses[0]  #: address of the master that is tried first
+        self.stale_address = ""  #: of a master that may answer reads from its own copy
+        self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
+        self.why_unavailable: Callable[[], str] = lambda: ""  #: for the error of such a call; "": unknown
         self._calls = 0  #: since the last search for the leader
         self._searched_s = float("-inf")
         self.has_answered = False  #: whether a call has ever succeeded
@@ -116,7 +121,8 @@ class MasterChannel:
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
         token = self._token and (self.tls or _is_local(address)) and self._token.get(address)
-        return ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
+        proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
+        return (*proof, (STALE, "1")) if address == self.stale_address else proof
 
     def only(self, address: str, timeout_s: float) -> "MasterChannel":
         """Return a new channel to one master, with the same credentials."""
@@ -319,6 +325,8 @@ class _Search:
                 raise verdict from None
             self._began, self._answer = time.monotonic(), None
             self._distrusted.clear()
+        if self._answer and time.monotonic() - self._began >= SLOW_S:
+            self._master.on_slow()
         if (
             isinstance(error, NotLeader)
             and error.leader
@@ -362,14 +370,15 @@ class _Search:
         if isinstance(self._answer, NoSpace | Throttled):
             return self._answer
         if self._answer:
-            return Unavailable(
-                f"the masters at {listed} cannot process the request: {self._answer}; a majority of them must be up "
-                "(see `tiflow raft status`)"
-            )
+            guess = f"{self._answer}; a majority of them must be up (see `tiflow raft status`)"
+            why = self._master.why_unavailable() or guess
+            return Unavailable(f"the masters at {listed} cannot process the request: {why}")
         if self._distrusted:
             return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
-        remedy = f"see `tiflow config view {context}`" if context else "name its masters in TIFLOW_MASTER_ADDRS"
+        remedy = f"see `tiflow config view {context}`" if context else "check these addresses"
         if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
+            if not os.environ.get("TIFLOW_MASTER_ADDRS"):
+                remedy = "name its masters in TIFLOW_MASTER_ADDRS"
             remedy += ", or start one with `tiflow dev`"
         if self._hung_up and _speaks_tls(self._hung_up):  # so a retry is useless
             how = (

@@ -78,6 +78,14 @@ def log_holder(task: TaskInfo | None, attempt: int) -> str:
     return task.executor
 
 
+def latest_attempt(task: TaskInfo | None) -> int:
+    """Return the attempt to read if none was requested; 0 if it is not known. For 0, an executor sends the newest log
+    that it has, which may be of an earlier attempt."""
+    if task is None or task.state == "placed":  # it may have started
+        return 0
+    return max(0, task.attempt - (task.state == "waiting"))
+
+
 def may_have_log(name: str, task: TaskInfo | None, attempt: int) -> bool:
     """Whether the executor with this name may have run an attempt (0: the latest one)."""
     if task is not None and task.state in ("waiting", "placed", "skipped") and task.attempt <= 1:
@@ -103,9 +111,12 @@ def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) ->
         return f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason)
     if attempt > started > 0:
         return f"it has had only {started} attempts, not {attempt}"
+    why = "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"
     if log_holder(task, attempt):
         if task.executor in gone:
-            return f"it ran on executor {task.executor}, which is gone"
+            why = f"it ran on executor {task.executor}, which is gone"
     elif gone:
-        return f"it wrote nothing, or it ran on an executor that is gone ({', '.join(sorted(gone)[:GONE_NAMED_MAX])})"
-    return "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"
+        why = f"it wrote nothing, or it ran on an executor that is gone ({', '.join(sorted(gone)[:GONE_NAMED_MAX])})"
+    if started > 1 and not attempt:
+        why += f"; that was attempt {started}, and `tiflow job logs --attempt N` shows an earlier one"
+    return why

@@ -59,6 +59,7 @@ class Caller(Struct, frozen=True):
     timeout_s: float = float("inf")  #: time that it waits for the answer, in seconds
     forwarded: str = ""  #: name of the master that has sent the request; "": none
     job_uid: int = 0  #: of the job whose project was checked, since its id may pass to another one; 0: no check
+    accepts_stale: bool = False  #: whether a follower may answer from its own copy
 
     @property
     def name(self) -> str:

@@ -22,10 +22,12 @@ _PROBLEMS = {
 
 def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     """Return the alerts, the most severe first."""
-    found = [*_masters(overview), *_storage(overview), *_executors(overview), *map(_problem, overview.problems)]
+    stale = " --stale" * overview.stale
+    found = [*_masters(overview), *_storage(overview), *_executors(overview)]
+    found += (_problem(one, stale) for one in overview.problems)
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
-        found.append(Alert(WARNING, state, f"there are more {state} {kind}s", f"tiflow {_PROBLEMS[state][2]}"))
+        found.append(Alert(WARNING, state, f"there are more {state} {kind}s", f"tiflow {_PROBLEMS[state][2]}{stale}"))
     found += _maintenance(overview)
     return tuple(sorted(found, key=lambda alert: (CRITICAL, WARNING, INFO).index(alert.level)))
 
@@ -73,10 +75,10 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     yield Alert(CRITICAL if waiting else WARNING, "executors", text, command)
 
 
-def _problem(problem: Problem) -> Alert:
+def _problem(problem: Problem, option: str) -> Alert:
     verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
     text = f"{problem.kind} {problem.name} {verb}: {problem.reason}"
-    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(problem.name)}", problem.at_ms)
+    return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(problem.name)}{option}", problem.at_ms)
 
 
 def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:

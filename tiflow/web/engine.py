@@ -7,6 +7,7 @@ from msgspec import Struct, json
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec import stale
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.masking import masked, masked_config
 from tiflow.spec.model import DEFAULT_PROJECT, Framework, JobSpec, Selector
@@ -92,8 +93,7 @@ def job_view(info: JobInfo) -> Job:
 
 
 def executor_view(info: ExecutorInfo, without_leader: bool = False) -> Executor:
-    unknown: dict[str, Any] = dict.fromkeys(("connected", "unhealthy", "stuck", "trouble") if without_leader else ())
-    return Executor(**asdict(info) | unknown, id=info.uid)
+    return Executor(**asdict(stale.without_leader(info) if without_leader else info), id=info.uid)
 
 
 def master_view(info: MasterInfo) -> Master:

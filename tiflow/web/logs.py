@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from copy import copy
 from typing import Annotated, Literal
 
 from msgspec import Meta, json
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import alive_first, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_reads import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.web.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.errors import Gone, OutOfRange
 from tiflow.web.route import Call, Parameters, Stream
@@ -76,10 +77,11 @@ async def _chunks(call: Call, request: pb.LogsRequest) -> AsyncGenerator[pb.LogC
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(api.ListExecutors())
         alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
-        received, unanswered = False, None
+        received, unanswered, exact = False, None, copy(request)
+        exact.attempt = request.attempt or latest_attempt(task)
         for executor in [one for one in alive if may_have_log(one.name, task, request.attempt)]:
             try:
-                async with aclosing(read_executor(call, executor.uid, "Logs", request)) as chunks:
+                async with aclosing(read_executor(call, executor.uid, "Logs", exact)) as chunks:
                     async for chunk in chunks:
                         received = True
                         yield chunk

@@ -150,7 +150,7 @@ def test_an_unreachable_cluster_is_one_line_and_an_exit_code(run: Run, monkeypat
     assert (code, out) == (7, "")
     assert err == (
         "tiflow: error: no master answered at 127.0.0.1:1, 127.0.0.1:2: connection refused; is the cluster up? "
-        "name its masters in TIFLOW_MASTER_ADDRS\n"
+        "check these addresses\n"
     )
 
 

@@ -19,13 +19,13 @@ def file(tmp_path: Path) -> str:
 
 
 def test_set_takes_toml_values_and_plain_strings(file: str):
-    sets = ["priority=80", 'labels."a.b"=1', "group.a.count=3", "group.b.timeout=1m", 'group.b.argv=["x", "y=z"]']
+    sets = ["priority=80", 'labels."a.b"=1', "group.b.count=3", "group.b.timeout=1m", 'group.b.argv=["x", "y=z"]']
 
     spec, _ = load(file, "j", "red", [*sets, "group.b.env.DEBUG=true"])
 
     a, b = spec.groups
     assert (spec.id, spec.project, spec.priority, spec.labels) == ("j", "red", 80, {"a.b": "1"})
-    assert (a.count, a.items, a.timeout_ms) == (3, (), 0)
+    assert (a.count, b.count, a.timeout_ms) == (1, 3, 0)
     assert (b.timeout_ms, b.work.argv, b.work.env) == (60_000, ("x", "y=z"), {"DEBUG": "true"})
 
 
@@ -37,6 +37,7 @@ def test_set_takes_toml_values_and_plain_strings(file: str):
         ("priorty=1", "did you mean priority"),
         ("priority=high", "must be a whole number"),
         ("group.c.count=1", "one of a, b"),
+        ("group.a.count=3", "the file has items.*group.a.items="),
         ("group.a.argv.x=1", "argv is not a table"),
         ("group.a.argv=[x]", "protect its quotes"),
     ],

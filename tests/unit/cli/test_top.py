@@ -11,12 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tiflow.cli.cells import cut, width_of, wrap
 from tiflow.cli.main import main
 from tiflow.cli.top import fetch
 from tiflow.cli.top.keys import move, press
 from tiflow.cli.top.screen import render, report
 from tiflow.cli.top.state import LOG_BYTES_MAX, Order, Snapshot, State, with_output, with_page, with_snapshot
-from tiflow.cli.top.text import bar, cut, in_ascii, plain, width_of, wrap
+from tiflow.cli.top.text import bar, in_ascii, plain
 from tiflow.errors import Unavailable
 from tiflow.spec.attempts import ErrorGroup, JobErrors
 from tiflow.spec.overview import ClusterOverview, Problem, Throughput

@@ -42,7 +42,11 @@ def cancel(reason: str, **options: Any) -> int:
       tiflow job cancel --all --project research --state paused
       tiflow job list --search test- -q | tiflow job cancel -
     """
-    return select(CANCEL, **options).apply(lambda id, uid: connect().cancel(id, reason=reason, uid=uid), _state)
+
+    def outcome(job: "JobInfo") -> str:
+        return _state(job) + "; it had ended, so nothing has changed" * (job.state in ("Finished", "Failed"))
+
+    return select(CANCEL, **options).apply(lambda id, uid: connect().cancel(id, reason=reason, uid=uid), outcome)
 
 
 @command()

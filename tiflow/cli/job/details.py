@@ -12,6 +12,7 @@ from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, task_name, took
 from tiflow.cli.names import JOB
+from tiflow.cli.options import given
 from tiflow.cli.output import echo, print_fields, print_table, span, when
 from tiflow.cli.several import for_each
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 SHOWN_MEMBERS = 100
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
 @click.option("--spec", is_flag=True, help="Show the description instead, without items and with secrets masked.")
 def get(job_ids: tuple[str, ...], spec: bool) -> int:
@@ -55,7 +56,10 @@ def _describe(client: "Client", id: str) -> "JobDescription":
     from tiflow.spec.update import master_of
 
     spec = client.spec(id)
-    return JobDescription(id, masked(spec), masked_config(master_of(spec)) if spec.framework else None)
+    shown = masked(spec)
+    for group in shown["groups"]:
+        del group["items"]  # masters do not send them, and [] would say that there are none
+    return JobDescription(id, shown, masked_config(master_of(spec)) if spec.framework else None)
 
 
 def _show_spec(job: "JobDescription") -> None:
@@ -107,6 +111,8 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
             *(_failure_fields(info, failed) if failed else ()),
             *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
+            ("waiting", "unknown without a leader" * (given().is_stale and not info.ended)),
+            ("members", "unknown without a leader" * (given().is_stale and info.long_running)),
         ]
     )
     echo()

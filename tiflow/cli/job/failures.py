@@ -9,30 +9,32 @@ from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, task_name
 from tiflow.cli.names import JOB
-from tiflow.cli.output import echo, note, print_data
+from tiflow.cli.output import echo, note
+from tiflow.cli.several import for_each_titled
 from tiflow.errors import FailedPrecondition
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
-    from tiflow.spec.attempts import ErrorGroup
+    from tiflow.spec.attempts import ErrorGroup, JobErrors
     from tiflow.spec.views import JobInfo
 
 SHOWN_ERRORS, SHOWN_EXECUTORS = 5, 3
 
 
-@command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-def errors(job_id: str) -> None:
-    """Show the failed tasks of a job, grouped by error.
+@command(reads=True, stale=True)
+@click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
+def errors(job_ids: tuple[str, ...]) -> int:
+    """Show the failed tasks of jobs, grouped by error.
 
     \b
     Example: tiflow job errors nightly
     """
-    found = connect().errors(job_id)
-    if print_data(found, map(task_name, found.errors)):
-        return
+    return for_each_titled("job", job_ids, connect().errors, _show, lambda found: map(task_name, found.errors))
+
+
+def _show(job_id: str, found: "JobErrors") -> None:
     for one in found.errors:
-        echo(f"{_headline(one)}\nfirst: {one.group}/{one.index}{_example(one)}")
+        echo(f"{_headline(one)}\nexample: {one.group}/{one.index}{_example(one)}")
     if found.omitted:
         echo(f"… and {found.omitted} more; see `tiflow job results {job_id}`")
     elif not found.errors:
@@ -51,7 +53,7 @@ def summary(client: "Client", info: "JobInfo") -> Iterator[str]:
     for one in shown:
         (task,) = client.tasks(info.id, group=one.group, start=one.index, limit=1)
         item = f" ({cell(task.item)})" if task.item else ""
-        yield f"{_headline(one)}\nfirst: {one.group}/{one.index}{item}{_example(one)}"
+        yield f"{_headline(one)}\nexample: {one.group}/{one.index}{item}{_example(one)}"
     if (more := info.failed - sum(one.count for one in shown)) > 0:
         yield f"… and {more} more; see `tiflow job errors {info.id}`"
     for one in shown[:1]:

@@ -42,7 +42,9 @@ _OPTIONS = (
         **_LIST,
     ),
     click.option("--type", metavar="TYPE,...", help="Only jobs of these types, such as command or python.", **_LIST),
-    click.option("--label", multiple=True, metavar="KEY=VALUE", help="Only jobs with this label; may be repeated."),
+    click.option(
+        "-l", "--label", multiple=True, metavar="KEY=VALUE", help="Only jobs with this label; may be repeated."
+    ),
     click.option(
         "--schedule", type=SCHEDULE, metavar="NAME", callback=_not_empty, help="Only runs of this schedule."
     ),

@@ -1,6 +1,5 @@
 """`tiflow job list`."""
 
-import re
 import sys
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
@@ -10,7 +9,8 @@ import click
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
-from tiflow.cli.job.text import took
+from tiflow.cli.job.text import percent, short_reason, took
+from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_table, when
 
 if TYPE_CHECKING:
@@ -28,20 +28,9 @@ ORDERS: dict[str, Callable[["JobInfo"], Any]] = {
     "state": lambda job: job.state,
     "project": lambda job: job.project,
 }
-#: short forms of the sentences of `sched.explain`; the first one that matches is used
-_REASONS = (
-    (r"needs ([^;]+): 0 of \d+ executors have it", r"an executor with \1"),
-    (r"no executor is alive", "an executor"),
-    (r"have no free slot", "a free slot"),
-    (r"have no ([^;]+) free", r"free \1"),
-    (r"reached its quota of (\d+) slots", r"project quota (\1 slots)"),
-    (r"the next retry is due", "the next retry"),
-    (r"about to be placed", "placement"),
-    (r"tasks wait: (.+)", r"\1"),
-)
 
 
-@command(name="list", reads=True)
+@command(name="list", reads=True, stale=True)
 @filter_options
 @click.option("--sort", type=click.Choice(list(ORDERS)), metavar="KEY", help=f"{', '.join(ORDERS)}.")
 @click.option("--reverse", is_flag=True, help="Reverse the order.")
@@ -104,15 +93,15 @@ def print_jobs(jobs: Iterable["JobInfo"], *, with_project: bool = False) -> None
 def _progress(job: "JobInfo") -> str:
     if job.long_running or not job.total:  # workers come and go, so their number says nothing
         return "   -"
-    return f"{100 * job.succeeded // job.total:3}% {job.succeeded}/{job.total}"
+    return f"{percent(job):>4} {job.succeeded}/{job.total}"
 
 
 def _waits_for(job: "JobInfo") -> str:
     if not job.waiting:  # one request explains only some jobs
-        return "unknown" if job.state == "Created" and job.total else "-"
+        may_wait = not job.ended if given().is_stale else job.state == "Created"
+        return "unknown" if may_wait and job.total else "-"
     reason = job.waiting[0]
     if is_wide():
         return reason
-    matches = (found.expand(short) for pattern, short in _REASONS if (found := re.search(pattern, reason)))
-    reason = next(matches, reason)
+    reason = short_reason(reason)
     return reason if len(reason) <= REASON_CHARS else f"{reason[: REASON_CHARS - 1]}…"

@@ -28,7 +28,7 @@ SHOWN_FAILED, SHOWN_GROUPS = 5, 10
 _NUMBER = click.IntRange(0, 1_000_000_000)
 
 
-@command()
+@command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Task, or member of a long-running job.")
 @click.option("--failed", is_flag=True, help="All tasks that failed.")

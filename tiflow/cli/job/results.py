@@ -42,7 +42,7 @@ output_option = click.option(
 )
 
 
-@command()
+@command(follows=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @output_option
 @click.option("--unordered", is_flag=True, help="Print results in the order in which tasks end.")

@@ -1,17 +1,25 @@
 """Commands that show the state and the history of jobs."""
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
 import click
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, local_time, print_data, print_table
+from tiflow.cli.several import for_each_titled
 from tiflow.cli.tasks import Task, TaskType
+from tiflow.terminal import singular
+
+if TYPE_CHECKING:
+    from tiflow.spec.views import Explanation, JobEvent
 
 
 @command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-def explain(job_id: str) -> None:
+@click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
+def explain(job_ids: tuple[str, ...]) -> int:
     """Explain why tasks of a job are waiting.
 
     For each group the table shows how many executors each condition excludes.
@@ -23,9 +31,10 @@ def explain(job_id: str) -> None:
     \b
     Example: tiflow job explain nightly
     """
-    reasons = connect().explain(job_id)
-    if print_data(reasons):
-        return
+    return for_each_titled("job", job_ids, connect().explain, _show_reasons)
+
+
+def _show_reasons(job_id: str, reasons: "Sequence[Explanation]") -> None:
     if not reasons:
         echo(f"job {job_id} has no waiting tasks")
     for reason in reasons:
@@ -41,22 +50,23 @@ def explain(job_id: str) -> None:
         )
 
 
-@command(reads=True)
-@click.argument("job_id", metavar="ID", type=JOB)
-def events(job_id: str) -> None:
+@command(reads=True, stale=True)
+@click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
+def events(job_ids: tuple[str, ...]) -> int:
     """Show the history of a job.
 
     \b
     Example: tiflow job events nightly
     """
-    found = tuple(connect().events(job_id))
-    if print_data(found):
-        return
-    rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", one.message) for one in found]
+    return for_each_titled("job", job_ids, lambda id: tuple(connect().events(id)), _show_events)
+
+
+def _show_events(job_id: str, found: "Sequence[JobEvent]") -> None:
+    rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", singular(one.message)) for one in found]
     print_table(("TIME", "REVISION", "EVENT", "BY", "MESSAGE"), rows)
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Only this task. INDEX means main/INDEX.")
 def story(job_id: str, task: Task | None) -> None:

@@ -1,5 +1,6 @@
 """Commands that send a job file to the cluster."""
 
+import re
 from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
 
 SHOWN_RESULTS = 10
+_STARTS = r"\1, so the first task would start at once"
 project_option = click.option(
     "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
 )
@@ -198,7 +200,7 @@ def _show_check(info: "JobInfo") -> None:
         tasks = "" if info.long_running else f" with {info.total} task{'s' * (info.total != 1)}"
         echo(f"would submit job {info.id}{tasks} to project {info.project}")
         for reason in info.waiting:
-            echo(reason.replace("; they are about to be placed", ", so the first would start at once"))
+            echo(re.sub(r"\d+ of \d+ tasks wait: (.*); they are about to be placed", _STARTS, reason))
 
 
 def _follow(handle: "JobHandle") -> "JobInfo":

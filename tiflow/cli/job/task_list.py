@@ -1,16 +1,20 @@
 """Commands that show tasks and their attempts."""
 
+import time
+from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, task_name
 from tiflow.cli.names import EXECUTOR, JOB
-from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
+from tiflow.cli.options import given
+from tiflow.cli.output import echo, is_live, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.terminal import size
@@ -25,7 +29,7 @@ STATES = ("waiting", "placed", "running", "succeeded", "failed", "canceled", "sk
 _MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--group", default="", help="Only tasks of this group.")
 @click.option("--state", multiple=True, metavar="STATE,...", help=f"Only tasks in these states: {', '.join(STATES)}.")
@@ -59,8 +63,9 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
         rows = tuple(islice(each_task(client, info, group, states, start, limit), limit))
     if print_data(rows, map(task_name, rows)):
         return
+    placed, started, ended = _times(client, job_id, [one for one in rows if is_wide() or one.state == "running"])
     print_table(
-        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", *_MEASURED),
+        ("GROUP", "TASK", "ITEM", "STATE", "ATTEMPT", "EXECUTOR", "PLACED", "STARTED", "ENDED", *_MEASURED),
         [
             (
                 one.group,
@@ -69,10 +74,12 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
                 one.state,
                 one.attempt or "-",
                 one.executor or "-",
-                *_measured(one),
+                *(when(times.get(one)) for times in (placed, started, ended)),
+                *_measured(_so_far(one, started.get(one))),
             )
             for one in rows
         ],
+        wide=("PLACED", "STARTED", "ENDED"),
     )
     if not rows and (states or executor):
         note("no task matches")
@@ -86,7 +93,7 @@ def tasks(job_id: str, group: str, state: tuple[str, ...], executor: str, start:
             note(f"for more tasks: --start {rows[-1].index + 1}")
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--task", type=TaskType(), help="Task, or member of a long-running job. Default: the first one.")
 def attempts(job_id: str, task: Task | None) -> None:
@@ -166,6 +173,26 @@ def _pages(
         found = client.tasks(job_id, group=group.name, state=states, start=index, limit=limit)
         yield from (task for task in found if task.index in indexes)
         index = found[-1].index + 1 if len(found) == limit else indexes.stop
+
+
+def _times(client: "Client", job_id: str, rows: "list[TaskInfo]") -> "tuple[dict[TaskInfo, int], ...]":
+    """Return when the attempts of tasks were placed, started and ended, as far as the story of the job has it."""
+    times: dict[str, dict[TaskInfo, int]] = {"placed": {}, "started": {}, "ended": {}}
+    rows = sorted(rows, key=lambda one: (one.group, one.index))
+    keys = [(one.group, one.index) for one in rows]
+    for step in client.story(job_id).steps if rows else ():
+        kind = "ended" if step.kind in ("succeeded", "failed", "lost", "canceled") else step.kind
+        for one in rows[bisect_left(keys, (step.group, step.start)) : bisect_left(keys, (step.group, step.stop))]:
+            if kind in times and one.attempt == step.attempt:
+                times[kind][one] = step.at_ms
+    return tuple(times.values())
+
+
+def _so_far(task: "TaskInfo", started_at_ms: int | None) -> "TaskInfo":
+    """Give a running task the time for which it has run, except where --watch prints each change."""
+    if task.state != "running" or not started_at_ms or given().is_stale or (given().watch and not is_live()):
+        return task
+    return replace(task, duration_ms=time.time() * 1_000 - started_at_ms)
 
 
 def _measured(one: "TaskInfo | Attempt") -> tuple[object, ...]:

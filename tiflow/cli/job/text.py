@@ -1,5 +1,6 @@
 """Text that several job commands print."""
 
+import re
 from typing import TYPE_CHECKING
 
 from tiflow.cli.output import span
@@ -12,6 +13,17 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo, TaskInfo
 
 CELL_CHARS = 80
+#: short forms of the sentences of `sched.explain`; the first one that matches is used
+_REASONS = (
+    (r"needs ([^;]+): 0 of \d+ executors have it", r"an executor with \1"),
+    (r"no executor is alive", "an executor"),
+    (r"have no free slot", "a free slot"),
+    (r"have no ([^;]+) free", r"free \1"),
+    (r"reached its quota of (\d+) slots", r"project quota (\1 slots)"),
+    (r"the next retry is due", "the next retry"),
+    (r"about to be placed", "placement"),
+    (r"tasks wait: (.+)", r"\1"),
+)
 
 
 def verdict(info: "JobInfo") -> str:
@@ -24,6 +36,16 @@ def verdict(info: "JobInfo") -> str:
     parts += [f"{info.canceled} canceled"] if info.canceled else []
     parts += [f"{info.skipped} skipped"] if info.skipped else []
     return f"job {info.id} is {info.state}: {', '.join(parts)} in {took(info)}"
+
+
+def percent(job: "JobInfo") -> str:
+    """Return the share of the tasks that succeeded."""
+    return f"{100 * job.succeeded // job.total}%" if job.total else "-"
+
+
+def short_reason(reason: str) -> str:
+    """Return what tasks wait for."""
+    return next((found.expand(short) for pattern, short in _REASONS if (found := re.search(pattern, reason))), reason)
 
 
 def took(info: "JobInfo") -> str:

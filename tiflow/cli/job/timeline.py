@@ -25,7 +25,7 @@ LEVELS, FAILED, IDLE = "▁▂▃▄▅▆▇█", "x", "·"
 BAD = ("failed", "lost")
 
 
-@command(reads=True)
+@command(reads=True, stale=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.option("--from", "begin", metavar="DURATION", help="Begin this long after the submission, for example 10m.")
 @click.option("--to", "end", metavar="DURATION", help="End this long after the submission.")

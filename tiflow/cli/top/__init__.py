@@ -20,7 +20,7 @@ TIMEOUT_S, LOGS_TIMEOUT_S = 5.0, 10.0  #: they differ, so that `connect` returns
 WIDTH, WIDE_WIDTH = 120, 200  #: without a terminal, and with `-o wide`
 
 
-@command()
+@command(follows=True)
 @click.option("--once", is_flag=True, help="Print one frame and exit. Default without a terminal.")
 def top(once: bool) -> int:
     """Show jobs and executors live, on the full screen.

@@ -1,8 +1,9 @@
 """The top of the screen: whether the cluster is healthy, and whether work is going through."""
 
+from tiflow.cli.cells import wrap
 from tiflow.cli.top.state import State
 from tiflow.cli.top.tables import STYLES, age, problems
-from tiflow.cli.top.text import Line, Span, bar, filled, plain, plural, rate, sparkline, spread, wrap
+from tiflow.cli.top.text import Line, Span, bar, filled, plain, plural, rate, sparkline, spread
 from tiflow.spec.health import diagnose, leader_of
 from tiflow.spec.overview import Overview
 

@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator
 
+from tiflow.cli.cells import safe, wrap
 from tiflow.cli.output import span, when
 from tiflow.cli.top.state import Page, State, ended_tasks, job_rate
 from tiflow.cli.top.tables import STYLES, executor_state, pairs, progress
-from tiflow.cli.top.text import Line, Span, Style, plural, rate, safe, wrap
+from tiflow.cli.top.text import Line, Span, Style, plural, rate
 from tiflow.spec.views import ExecutorInfo, JobInfo
 from tiflow.terminal import size
 

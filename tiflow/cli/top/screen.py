@@ -5,10 +5,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.cli.cells import wrap
 from tiflow.cli.top import pages, tables
 from tiflow.cli.top.header import header, outage, trouble
 from tiflow.cli.top.state import VIEWS, State
-from tiflow.cli.top.text import Line, Span, filled, fit, plural, spread, wrap
+from tiflow.cli.top.text import Line, Span, filled, fit, plural, spread
 
 BODY_LINES_MIN, ROOMY_LINES = 3, 20
 _JOB_KEYS, _EXECUTOR_KEYS = ("l logs", "c cancel", "p pause", "r resume"), ("d drain", "u undrain")

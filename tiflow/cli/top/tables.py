@@ -5,9 +5,11 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from tiflow.cli.cells import width_of
+from tiflow.cli.job.text import percent, short_reason
 from tiflow.cli.output import span
-from tiflow.cli.top.state import State, View, ended_tasks, job_rate
-from tiflow.cli.top.text import Line, Span, Style, bar, filled, fit, plain, rate, width_of
+from tiflow.cli.top.state import State, View, job_rate
+from tiflow.cli.top.text import Line, Span, Style, bar, filled, fit, plain, rate
 from tiflow.spec.model import is_automatic
 from tiflow.spec.overview import Problem
 from tiflow.spec.views import ExecutorInfo, JobInfo
@@ -20,7 +22,6 @@ STYLES: dict[str, Style] = {
     **dict.fromkeys(("Failed", "failed", "failing", "unhealthy", "gone", "blocked"), "bad"),
     "Canceled": "dim",
 }
-_WAITING_TASKS = re.compile(r"^\S+: [0-9]+ of [0-9]+ tasks wait: ")  #: it would leave no room for the reason
 _ACTIVITY = {"Running": 0, "Canceling": 1, "Pausing": 1, "Created": 2, "Paused": 3}
 
 
@@ -60,8 +61,7 @@ def progress(job: JobInfo) -> Line:
     if job.long_running:  # its workers come and go, so their number says nothing
         return [Span(job.type, "dim")]
     parts: list[tuple[int, Style]] = [(job.succeeded, "dim" if job.ended else "good"), (job.failed, "bad")]
-    percent = f"{100 * (job.succeeded + job.failed) // job.total}%" if job.total else "-"
-    return [*bar(parts, job.total, BAR_CELLS), Span(f" {percent:>4}")]
+    return [*bar(parts, job.total, BAR_CELLS), Span(f" {percent(job):>4}")]
 
 
 def executor_state(one: ExecutorInfo) -> str:
@@ -81,7 +81,7 @@ def _natural(name: str) -> list[Any]:
 def _job_note(job: JobInfo) -> Line:
     if job.error or job.ended:
         return [Span(job.error, "bad")]
-    return [Span("; ".join(_WAITING_TASKS.sub("", reason) for reason in job.waiting), "warn")]
+    return [Span("; ".join(map(short_reason, job.waiting)), "warn")]
 
 
 def _executor_note(one: ExecutorInfo) -> Line:
@@ -109,7 +109,7 @@ _JOBS = (
     Column("ID", lambda _, job: job.id, lambda _, job: _natural(job.id)),
     Column("PROJECT", lambda _, job: job.project, optional=6),
     Column("STATE", lambda _, job: styled(job.state), lambda _, job: _ACTIVITY.get(job.state, len(_ACTIVITY))),
-    Column("PROGRESS", lambda _, job: progress(job), lambda _, job: ended_tasks(job) / (job.total or 1), optional=1),
+    Column("PROGRESS", lambda _, job: progress(job), lambda _, job: job.succeeded / (job.total or 1), optional=1),
     Column("TASKS", lambda _, job: f"{job.total:,}", lambda _, job: -job.total, True, 5),
     Column("RUNNING", lambda _, job: f"{job.running:,}", lambda _, job: -job.running, True, 4),
     Column("RATE/S", lambda s, job: rate(job_rate(s, job)), lambda s, job: -(job_rate(s, job) or 0), True, 3),

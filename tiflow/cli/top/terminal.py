@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from tiflow.cli.cells import width_of
 from tiflow.cli.top.fetch import Fetcher
 from tiflow.cli.top.keys import move, press
 from tiflow.cli.top.screen import render
 from tiflow.cli.top.state import State
-from tiflow.cli.top.text import Line, Style, in_ascii, width_of
+from tiflow.cli.top.text import Line, Style, in_ascii
 from tiflow.errors import FailedPrecondition
 
 if TYPE_CHECKING:

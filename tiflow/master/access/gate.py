@@ -11,7 +11,7 @@ from msgspec import msgpack
 from tiflow.errors import PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.access.audit import Audit
 from tiflow.master.access.authentication import Authenticator, EndedToken
-from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, USER, Connections, host_of, printable
+from tiflow.rpc.callers import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
 from tiflow.rpc.floods import Floods
 from tiflow.rpc.tls import Tls
 from tiflow.security import rights, tokens
@@ -50,7 +50,8 @@ class Gate:
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
         self.floods.accept(connection)
         left_s = context.time_remaining()
-        return Caller(principal, peer, inf if left_s is None else max(0.0, left_s - REASON_S), forwarded)
+        timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
+        return Caller(principal, peer, timeout_s, forwarded, accepts_stale=STALE in metadata)
 
     async def _identify(
         self, method: str, context: Any, metadata: dict[str, Any], peer: str
