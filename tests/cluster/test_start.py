@@ -114,7 +114,7 @@ def test_a_missing_master_is_reported_at_once(tmp_path: Path):
     assert code == 7
     assert len(stderr.strip().splitlines()) == 1, stderr
     assert "127.0.0.1:1" in stderr
-    assert "TIFLOW_MASTER_ADDRS" in stderr
+    assert "check these addresses" in stderr
 
 
 def test_the_error_names_an_unknown_job_and_an_invalid_job_file(cluster: Cluster):
