@@ -199,7 +199,7 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
         ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
         ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "must be a JSON object"),
         ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
-        ("POST", "executors/e1/drain", {"deadline_ms": 10**30}, 400, "above 2**63"),
+        ("POST", "executors/e1/drain", {"deadline_ms": 10**30}, 400, "too large"),
         ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
