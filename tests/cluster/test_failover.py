@@ -367,7 +367,7 @@ def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):
 
     assert status.returncode == 1
     assert listed.returncode == 7
-    assert len(listed.stderr.strip().splitlines()) == 1
+    assert ["no quorum" in line for line in listed.stderr.splitlines()] == [True, True]  # a note, then the error
     assert time.monotonic() - began < 30 * SLOWDOWN
 
 

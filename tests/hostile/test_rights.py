@@ -87,7 +87,9 @@ class Callers:
 @pytest.fixture(scope="module")
 def callers() -> Iterator[Callers]:
     config = {"metadata": {"retention": "0s"}, "security": {"project-share": 0.005}}
-    patches = dict.fromkeys(("m1", "m2", "m3"), "from tiflow.master import job_list; job_list.SEARCHED_MAX = 2")
+    patch = "from tiflow.master import job_list; job_list.SEARCHED_MAX = 2\n"
+    patch += "from tiflow.rpc import floods; floods.REFUSALS_MAX = 10**9"  # to try all methods looks like a flood
+    patches = dict.fromkeys(("m1", "m2", "m3"), patch)
     with (
         Cluster(executors=1, slots=8, tls=True, master_config=config, patches=patches) as cluster,
         ExitStack() as stack,

@@ -63,6 +63,7 @@ class Parking:
         self.tests = 0  #: see TESTS_MAX
         self._retries: list[tuple[Millis, int, QueueKey]] = []  #: heap of (time, job uid, queue); some are stale
         self._changes = 0  #: `State.queue_changes_total` at the last update
+        self._log: object = None  #: `State.queue_changes` itself
         self._revision = 0  #: of the state at the last update
         self._secrets: set[str] = set()  #: for which jobs wait
 
@@ -70,10 +71,12 @@ class Parking:
         """Unpark the jobs whose reasons may have ended. Return whether these are all jobs. `keys`: see `plan`."""
         changes, self._changes = state.queue_changes_total - self._changes, state.queue_changes_total
         revision, self._revision = self._revision, state.revision
+        log, self._log = self._log, state.queue_changes
         if not self.lists:
             return False
         if (
-            any(executor.alive and executor.mod_revision > revision for executor in state.executors.values())
+            log is not state.queue_changes  # the state was replaced
+            or any(executor.alive and executor.mod_revision > revision for executor in state.executors.values())
             or any(is_usable(state, name, keys) for name in self._secrets)
             or changes > len(state.queue_changes)
             or len(self._retries) > 2 * len(state.waiting) + STALE_RETRIES_MAX

@@ -242,7 +242,12 @@ class ModelSchedule:
     next_ms: int
     paused: bool
     runs: list[int] = field(default_factory=list)
-    handled_ms: int = 0  #: earlier times have had their run
+    handled: list[tuple[int, int]] = field(default_factory=list)  #: periods [start, stop) that have had their run
+
+    def unhandled_from(self, at_ms: int) -> int:
+        while stops := [stop_ms for start_ms, stop_ms in self.handled if start_ms <= at_ms < stop_ms]:
+            at_ms = max(stops)
+        return at_ms
 
 
 def selects(selector: Selector, label: str | None) -> bool:

@@ -187,7 +187,7 @@ class ReferenceModel:
                 schedule = self.schedules[command.name]
                 if schedule.paused != command.paused:
                     schedule.paused = command.paused
-                    schedule.next_ms = command.next_at_ms and max(command.next_at_ms, schedule.handled_ms)
+                    schedule.next_ms = command.next_at_ms and schedule.unhandled_from(command.next_at_ms)
             case DeleteSchedule():
                 del self.schedules[command.name]
             case TriggerSchedule():
@@ -279,9 +279,9 @@ class ReferenceModel:
         ):
             assert reply.value is None
             return
-        schedule.next_ms = command.next_at_ms
+        schedule.next_ms = command.next_at_ms and schedule.unhandled_from(command.next_at_ms)
         if command.job_id:
-            schedule.handled_ms = command.next_at_ms or command.at_ms + 1
+            schedule.handled.append((command.at_ms, command.next_at_ms or command.at_ms + 1))
         live = [self.jobs[uid] for uid in schedule.runs if uid in self.jobs and self.jobs[uid].alive]
         taken = any(job.job.id == command.job_id for job in self.jobs.values())
         overlap = schedule.command.overlap
