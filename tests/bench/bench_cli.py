@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from tests.cluster.commands import new_cluster, prepared
 from tests.cluster.harness import Cluster
 
-GOAL_S, ROUNDS = 0.25, 3
+GOAL_S, ROUNDS = 0.25, 2
 LIBRARIES = "import click, grpc, msgspec"
 
 

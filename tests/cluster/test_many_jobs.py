@@ -50,7 +50,8 @@ def test_each_request_takes_short_steps(new_cluster):
 
     def ask(request: api.Request[Any]) -> Any:
         if request.streams:
-            return measured(type(request).__name__, lambda: list(islice(client._masters.stream(lambda: request), 30)))
+            replies = islice(client._masters.stream(lambda: request), 1 if type(request) is api.WatchEvents else 30)
+            return measured(type(request).__name__, lambda: list(replies))
         return measured(type(request).__name__, lambda: client._masters.call(request))
 
     def metrics() -> str:
@@ -92,6 +93,8 @@ def read(ask: Ask) -> None:
         for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, "main", 0)):
             ask(request)
     ask(api.GetOverview())
+    ask(api.GetStatus())
+    ask(api.WatchEvents(tail=100))
     ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
     assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
     assert ask(api.WatchJob("large"))[-1].rows
