@@ -147,12 +147,16 @@ class Tls(Struct, tag=True, dict=True):
         self._check(self._files(), host)
 
     def _parse(self, files: _Files) -> tuple[list["x509.Certificate"], list["x509.Certificate"]]:
-        """Return the CAs and the chain. Raises InvalidArgument."""
+        """Return the CAs and the chain; neither for a client without a certificate. Raises InvalidArgument."""
+        if not self.cert_path:  # `cryptography.x509` would add 40 ms to each command
+            with suppress(ssl.SSLError, ValueError):
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=files.ca.decode("ascii"))
+                return [], []
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
         authorities = _certificates("ca-path", self.ca_path, files.ca)
         if not self.cert_path:
-            return authorities, []
+            return [], []
         chain = _certificates("cert-path", self.cert_path, files.chain)
         try:
             key: Any = load_pem_private_key(files.key, None)
@@ -168,11 +172,11 @@ class Tls(Struct, tag=True, dict=True):
         return authorities, chain
 
     def _check(self, files: _Files, host: str | None) -> None:
-        from tiflow.rpc.certificates import is_signed
-
         authorities, chain = self._parse(files)
         if not chain:
             return
+        from tiflow.rpc.certificates import is_signed
+
         first, last, now = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc, datetime.now(UTC)
         if not first <= now <= last:
             raise InvalidArgument(
