@@ -283,7 +283,10 @@ class Cluster:
         own = ["--addr", child.addr, "--name", child.name, "--data-dir", str(self.directory / child.name)]
         if child.kind == "executor":
             types = ["--job-types", self.job_types] if self.job_types else []
-            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types]
+            has_project = Path.cwd().is_relative_to(self.directory)
+            private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
+            hidden = [f"--sandbox-hide={path}" for path in private]
+            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *hidden]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
         database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
@@ -317,7 +320,9 @@ class _StopSignals:
 def _directory(data_dir: str | None, stack: ExitStack) -> Path:
     if data_dir is not None:
         return prepare_data_dir(data_dir, "--data-dir").resolve()
-    temporary = tempfile.mkdtemp(prefix="tiflow-dev-")
+    # without namespaces, a directory in /tmp cannot be hidden from tasks
+    parent = "/var/tmp" if not os.environ.get("TMPDIR") and os.access("/var/tmp", os.W_OK) else None
+    temporary = tempfile.mkdtemp(prefix="tiflow-dev-", dir=parent)
     stack.callback(shutil.rmtree, temporary, ignore_errors=True)
     return Path(temporary).resolve()
 

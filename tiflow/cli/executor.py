@@ -23,6 +23,8 @@ from tiflow.startup import importing
     "--slots", type=int, metavar="N", help="Number of tasks to run at the same time. Default: one per core."
 )
 @click.option("--job-types", metavar="T=M:C,...", multiple=True, help="Job types, for example primes=primes:Primes.")
+@click.option("--sandbox", metavar="LEVEL", help="Isolation of tasks: off, basic, user or strict. Default: basic.")
+@click.option("--sandbox-hide", metavar="PATH", multiple=True, help="Further path that tasks must not use.")
 @click.option("--sandbox-user", metavar="USER", help="User that runs the tasks. Default: the user of the executor.")
 @click.option("--log-level", metavar="LEVEL", help="Log level: debug, info, warning or error.")
 @click.option("--log-file", metavar="FILE", help="Log file, rotated by size. Default: stderr.")
@@ -52,7 +54,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
         from tiflow import log  # noqa: F401  first
         from tiflow.exec.main import run
 
-    return run(settings)
+    return run(settings, config or "")
 
 
 @executor.command()

@@ -1,5 +1,6 @@
 """The settings of an executor."""
 
+import os
 import re
 from typing import Any
 
@@ -43,10 +44,13 @@ PASS_ENV = (
     "PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_*", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "PYTHON*",
     "VIRTUAL_ENV", "SSL_CERT_*", "TIFLOW_MASTER_ADDRS",
 )  # fmt: skip
-SANDBOX_LEVELS = ("basic", "off")
+SANDBOX_LEVELS = ("off", "basic", "user", "strict")
+TASK_UIDS, TASK_UIDS_MIN = "70000-99999", 2_000
 _OVERRIDES = SHARED_OVERRIDES | {
     "http_addr": "http-addr",
+    "sandbox": "sandbox.level",
     "sandbox_user": "sandbox.user",
+    "sandbox_hide": "sandbox.hide",
     "token_file": "security.token-file",
     "join": "join",
     "slots": "slots",
@@ -106,9 +110,18 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """Restrictions of tasks on the executor's machine."""
 
-    #: basic: tasks can only signal their own processes, if the kernel supports this; off: no restrictions
-    level: str = "basic"
-    user: str = ""  #: name of the user that runs tasks; "": the user of the executor
+    level: str = ""  #: one of SANDBOX_LEVELS; "": user if `user` or `task_uids` is set, else basic
+    require: bool = (
+        False  #: whether the executor refuses to start if the machine cannot keep all promises of the level
+    )
+    user: str = ""  #: name of the user that runs tasks; "": the user of the executor, or from level user on, nobody
+    task_uids: str = ""  #: FIRST-LAST, from which each process of a task gets its own; "": TASK_UIDS without `user`
+    hide: tuple[str, ...] = ()  #: further paths that tasks must not use
+    network: str = "host"  #: or, at level strict, none
+
+    @property
+    def chosen_level(self) -> str:
+        return self.level or ("user" if self.user or self.task_uids else "basic")
 
 
 class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -154,7 +167,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 def load_executor(path: str | None, **overrides: Any) -> ExecutorConfig:
     """Read the settings of an executor; see `load_master`. Overrides: name, join, addr, advertise_addr, data_dir,
     slots, labels, resources and job_types (`k=v`), log_level, log_file, insecure, ca_path, cert_path, key_path,
-    token_file, sandbox_user, http_addr."""
+    token_file, sandbox, sandbox_user, sandbox_hide, http_addr."""
     if overrides.get("labels"):
         overrides["labels"] = parse_labels(split_commas(overrides["labels"]), "--labels")
     if overrides.get("resources"):
@@ -208,6 +221,36 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     return replace(config, http_addr=http_addr)
 
 
+def parse_uids(text: str, key: str) -> range:
+    """Parse FIRST-LAST. Raises InvalidArgument."""
+    found = re.fullmatch(r"([0-9]{1,10})-([0-9]{1,10})", text)
+    uids = range(int(found[1]), int(found[2]) + 1) if found else range(0)
+    if not (len(uids) >= TASK_UIDS_MIN and uids.start > 0 and uids.stop <= 1 << 31):
+        raise InvalidArgument(
+            f'{key} = {show(text)}: must be a range of at least {TASK_UIDS_MIN} unused uids, such as "{TASK_UIDS}"'
+        )
+    return uids
+
+
+def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
+    level = sandbox.chosen_level
+    if level not in SANDBOX_LEVELS:
+        raise InvalidArgument(f"{where('sandbox.level')} = {show(level)}: must be one of {', '.join(SANDBOX_LEVELS)}")
+    if sandbox.network not in ("host", "none"):
+        raise InvalidArgument(f"{where('sandbox.network')} = {show(sandbox.network)}: must be host or none")
+    if sandbox.network == "none" and level != "strict":
+        raise InvalidArgument(f'{where("sandbox.network")} = "none": needs level = "strict", but it is "{level}"')
+    if sandbox.task_uids:
+        parse_uids(sandbox.task_uids, where("sandbox.task-uids"))
+        if level in ("off", "basic"):
+            raise InvalidArgument(
+                f'{where("sandbox.task-uids")}: needs level = "user" or "strict", but it is "{level}"'
+            )
+    for path in sandbox.hide:
+        if not os.path.isabs(path) or "\0" in path:
+            raise InvalidArgument(f"{where('sandbox.hide')} = {show(path)}: must be an absolute path")
+
+
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
     worker, retention = config.worker, config.retention
     for module in worker.preload:
@@ -224,10 +267,7 @@ def _check_tasks(config: ExecutorConfig, where: Where) -> None:
         )
     if config.limits.threads < 1:
         raise InvalidArgument(f"{where('limits.threads')} = {config.limits.threads}: must be at least 1")
-    if config.sandbox.level not in SANDBOX_LEVELS:
-        raise InvalidArgument(
-            f"{where('sandbox.level')} = {show(config.sandbox.level)}: must be one of {', '.join(SANDBOX_LEVELS)}"
-        )
+    _check_sandbox(config.sandbox, where)
     if config.limits.disk:
         parse_bytes(config.limits.disk, where("limits.disk"), 1 << 20)
     for name, entry in config.job_types.items():

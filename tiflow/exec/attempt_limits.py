@@ -1,6 +1,6 @@
 """Kills attempts that use too many processes or too much disk space, before they harm other attempts.
 
-Only the files in the attempt's own directory count. Memory and open files are limited by the kernel.
+Only the files in the attempt's box count. Memory and open files are limited by the kernel.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from tiflow.config.executor import LimitsConfig
 from tiflow.exec import capacity, disk, procs, task_user
+from tiflow.exec.boxes import Box
 from tiflow.values import show_bytes
 
 CHECK_S = 0.5
@@ -17,7 +18,7 @@ CHECK_S = 0.5
 
 class Attempt(NamedTuple):
     token: str  #: identifies its process
-    work_dir: str
+    box: Box
 
 
 class Bounds:
@@ -62,7 +63,9 @@ class Bounds:
         short_bytes = disk.missing_bytes(self._data_dir, self._reserve_bytes)
         if not (short_bytes or self._disk_bytes):
             return
-        sizes = {attempt.token: await asyncio.to_thread(size, attempt.work_dir) for attempt in attempts}
+        sizes = {
+            attempt.token: await asyncio.to_thread(size, attempt.box.path, attempt.box.uid) for attempt in attempts
+        }
         for token, used in sizes.items():
             if 0 < self._disk_bytes < used:
                 most = show_bytes(self._disk_bytes)
@@ -77,10 +80,10 @@ def threads_max(limits: LimitsConfig) -> int:
     return min(limits.threads, capacity.threads_max() // 2)
 
 
-@task_user.file_access()
-def size(directory: str) -> int:
+def size(directory: str, uid: int) -> int:
     """Return the disk space that the files of a directory take, in bytes."""
-    return sum(_sizes(directory))
+    with task_user.file_access(uid):
+        return sum(_sizes(directory))
 
 
 def _sizes(directory: str) -> Iterator[int]:

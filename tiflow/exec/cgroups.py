@@ -157,14 +157,14 @@ class Cgroups:
         except OSError:
             return False
 
-    def delegate(self, token: str, uid: int) -> bool:
-        """Like `enter`, for a process that sets its memory limit later, as the user `uid`."""
-        if not self.enter(token, 0):
-            return False
-        for name in ("memory.max", "memory.swap.max"):
+    def lend(self, token: str) -> tuple[int, ...]:
+        """Like `enter`, for a process that learns its memory limit after it has lost its access to the cgroup. Return
+        descriptors for `limit_lent`; none if the memory cannot be limited."""
+        fds = []
+        for name in ("memory.max", "memory.swap.max") if self.enter(token, 0) else ():
             with contextlib.suppress(FileNotFoundError):
-                os.chown(f"{self.path}/{token}/{name}", uid, -1)
-        return True
+                fds.append(os.open(f"{self.path}/{token}/{name}", os.O_WRONLY))
+        return tuple(fds)
 
     def end(self, token: str) -> Usage | None:
         """Kill what an exited child has left in its cgroup, and remove the cgroup. Return None if there is none."""
@@ -212,6 +212,19 @@ def limit_memory(path: str, memory_bytes: int) -> None:
     _write(f"{path}/memory.max", str(memory_bytes or "max"))
     with contextlib.suppress(FileNotFoundError):  # this kernel does not account for swap
         _write(f"{path}/memory.swap.max", "0" if memory_bytes else "max")
+
+
+def limit_lent(fds: tuple[int, ...], memory_bytes: int) -> bool:
+    """Like `limit_memory`, with the descriptors of `Cgroups.lend`, which are closed. Return whether it is limited."""
+    try:
+        for fd, value in zip(fds, (memory_bytes, 0), strict=False) if memory_bytes else ():
+            os.write(fd, b"%d" % value)
+    except OSError:
+        return False
+    finally:
+        for fd in fds:
+            os.close(fd)
+    return bool(fds and memory_bytes)
 
 
 def clear(path: str, *, itself: bool = True) -> None:

@@ -3,22 +3,20 @@
 import asyncio
 import codecs
 import contextlib
+import errno
 import fcntl
 import os
 import struct
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 
 from msgspec import msgpack
 
-from tiflow.exec import logs, task_user
+from tiflow.exec import keeping, layout, logs, task_user
 from tiflow.exec.actions import Run
+from tiflow.exec.boxes import Boxes
 from tiflow.exec.last_line import LastLine
 from tiflow.exec.mask import Mask
 from tiflow.exec.results import Keeper, ResultTooLarge
-from tiflow.exec.task_tokens import TokenFile
-from tiflow.exec.trees import make_work_dir
-from tiflow.exec.worker_resources import remove
 from tiflow.spec import placeholders
 from tiflow.spec.items import item_text
 from tiflow.spec.model import Command, Result
@@ -29,8 +27,6 @@ _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
 _HEADER = struct.Struct(">BI")
 _TEXT, _BYTES = 0xDB, 0xC6  #: msgpack types str 32 and bin 32
 NOTHING = msgpack.encode(None)  #: result of a command with output files, so that the leader records its executor
-#: removes files that nothing waits for; there may be millions, which must not delay other work
-REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
 
 
 class StdoutResult:
@@ -51,8 +47,7 @@ class StdoutResult:
         self._size += len(data)
         if self._size <= self._bytes_max and self._error is None:
             try:
-                with task_user.file_access():  # it may create the file
-                    self._file.write(data)
+                self._file.write(data)
             except OSError as error:
                 self._error = error
             self._check_text(data)
@@ -64,7 +59,7 @@ class StdoutResult:
         except UnicodeDecodeError:
             self._decoder = None
 
-    def keep(self, keeper: Keeper, job_uid: int, group: str, index: int, attempt: int) -> Result:
+    def keep(self, keeper: Keeper, task: keeping.Task) -> Result:
         """Store the result. Raises ResultTooLarge, or OSError if the disk is full."""
         if self._size > self._bytes_max:
             raise ResultTooLarge(
@@ -76,8 +71,10 @@ class StdoutResult:
         self._file.seek(0)
         self._file.write(_HEADER.pack(_BYTES if self._decoder is None else _TEXT, self._size))
         self._file.seek(0)
-        with task_user.file_access():
-            return keeper.keep(job_uid, group, index, attempt, self._file.read())
+        with task_user.file_access() if keeper.results_url else contextlib.nullcontext():
+            result = keeper.keep(*task, self._file.read())
+        keeping.keep_result(keeper.box, task, result)
+        return result
 
     def close(self) -> None:
         self._file.close()
@@ -86,23 +83,26 @@ class StdoutResult:
 class CommandSlot:
     """A command with its working directory and the pipes of its output."""
 
-    def __init__(self, token: str, run: Run, started: float, data_dir: str, log_bytes_max: int) -> None:
+    def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
         self.token = token
         self.run = run
         self.started = started  #: s, CLOCK_BOOTTIME
-        self.work_dir = f"{data_dir}/work/{token}"
+        self.box = boxes.take(token)
+        self.box.write_token(run)
+        self.work_dir = self.box.work_dir
+        self._boxes = boxes
         self.stdout_result: StdoutResult | None = None  #: None: stdout is not the result
         self.last_line = LastLine()
-        self.token_file: TokenFile | None = None
         self._masks: dict[int, Mask] = {}  #: by descriptor of the read end
         self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
         self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
         self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
         assignment = run.assignment
-        with task_user.file_access():
-            with contextlib.suppress(OSError):  # the command then fails to start, with an error message
-                make_work_dir(self.work_dir)
-            self.has_room = os.path.isdir(self.work_dir)
+        self.has_room = False  # then the command fails to start, with an error message
+        with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
+            os.mkdir(self.work_dir)
+            self.has_room = True
+        data_dir = layout.data_dir_of(self.box.path)
         log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
         for stream in logs.STREAMS:
             path = logs.log_path(
@@ -129,20 +129,17 @@ class CommandSlot:
         """Store the result of a command that has succeeded, and return it; None: it has none. Raises ResultTooLarge,
         OSError."""
         run, assignment = self.run, self.run.assignment
-        task = (assignment.job_uid, assignment.group, run.start, assignment.attempt)
         if self.stdout_result is not None:
-            return await asyncio.to_thread(self.stdout_result.keep, keeper, *task)
+            return await asyncio.to_thread(self.stdout_result.keep, keeper, keeping.task_of(run, run.start))
         return NOTHING if assignment.spec.outputs else None
 
-    def close(self) -> None:
+    def close(self, *, may_run: bool = False) -> None:
         self.read_remaining()
         for log in self._logs:
             log.close()
         if self.stdout_result is not None:
             self.stdout_result.close()
-        if self.token_file is not None:
-            self.token_file.close()
-        discard(self.work_dir)
+        self._boxes.release(self.box, may_run=may_run)
 
     def read_remaining(self) -> None:
         """Read the remaining output and close the pipes. At most the capacity of a pipe is read, because a daemon
@@ -156,10 +153,12 @@ class CommandSlot:
             os.close(fd)
         self._pipes.clear()
 
-    @task_user.file_access()
     def has_left_files(self) -> bool:
-        with contextlib.suppress(OSError), os.scandir(self.work_dir) as entries:
-            return next(entries, None) is not None
+        """Return whether the working directory has files; otherwise remove it."""
+        try:
+            os.rmdir(self.work_dir)
+        except OSError as error:
+            return error.errno == errno.ENOTEMPTY
         return False
 
     def _copy(self, fd: int) -> int:
@@ -180,17 +179,6 @@ class CommandSlot:
         self._pipes[fd].write(data)
         if self._pipes[fd] is self._logs[1]:
             self.last_line.write(data)
-
-
-def discard(work_dir: str) -> None:
-    """Remove the working directory of a process that has exited."""
-    try:
-        with task_user.file_access():
-            os.rmdir(work_dir)
-    except FileNotFoundError:
-        pass
-    except OSError:  # not empty
-        asyncio.get_running_loop().run_in_executor(REMOVER, remove, work_dir)
 
 
 class CannotStart(Exception):

@@ -1,7 +1,6 @@
 """Monitors the executor's disk: prunes logs, and reports when there is no space for new tasks."""
 
 import asyncio
-import contextlib
 import os
 import time
 from collections.abc import Callable, Collection
@@ -9,7 +8,7 @@ from collections.abc import Callable, Collection
 import structlog
 
 from tiflow.config.executor import RetentionConfig
-from tiflow.exec import logs, task_user
+from tiflow.exec import logs
 
 CHECK_S = 0.5
 PRUNE_S = 60.0
@@ -72,8 +71,6 @@ class DiskMonitor:
             await asyncio.sleep(CHECK_S)
 
     def check(self) -> None:
-        with contextlib.suppress(OSError):  # a broken disk is reported below
-            task_user.restore_modes(self._data_dir)
         problem = disk_problem(self._data_dir, self._retention.disk_reserve_bytes, unhealthy=bool(self._problem))
         if problem != self._problem:
             self._problem = problem

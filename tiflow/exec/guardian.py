@@ -38,10 +38,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Never
 
 from tiflow import stderr
-from tiflow.exec import cgroups, guardian_protocol, launchers, procs, program, sandbox
+from tiflow.exec import cgroups, guardian_protocol, launchers, procs, program
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.launchers import Launcher, Launchers
+from tiflow.exec.sandbox.entry import Sandbox
+from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.task_user import TaskUser
 from tiflow.files import memory_file
 
@@ -61,18 +63,10 @@ _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class Guardian:
-    def __init__(
-        self,
-        agent: socket.socket,
-        cgroups: Cgroups | None = None,
-        enter_sandbox: Callable[[], None] = lambda: None,
-        user: TaskUser | None = None,
-    ) -> None:
-        """`enter_sandbox`: called in each child before it runs code of a task. `user`: runs the tasks."""
-        self._user = user
+    def __init__(self, agent: socket.socket, cgroups: Cgroups | None = None, sandbox: Sandbox | None = None) -> None:
+        self._sandbox = sandbox or Sandbox(Policy())
         self._agent = agent
         self._cgroups = cgroups
-        self._enter_sandbox = enter_sandbox
         self._usual_files, _ = procs.raise_open_files()  # it keeps one file open per worker process
         self._reader = guardian_protocol.Reader(agent)
         self._unsent = bytearray()
@@ -85,7 +79,7 @@ class Guardian:
         self._launchers = Launchers()
         self._launcher_numbers = itertools.count(1)
         self._cgroup_names: dict[int, str] = {}  #: by pid, of processes that were forked as launchers
-        self._memories: dict[str, int] = {}  #: descriptors of the memory that worker processes share with the agent
+        self._memories: dict[str, tuple[int, str]] = {}  #: of worker processes: shared memory (descriptor), box
         self._outputs: dict[str, list[int]] = {}  #: see `_keep_output_open`
         self._started: dict[str, tuple[int, int, float]] = {}  #: commands: placement, index, start time
         self._ended: dict[str, Message] = {}  #: ended commands that the agent may not know of
@@ -128,8 +122,8 @@ class Guardian:
         procs.kill_children()  # the reaper removes their cgroups, so that the report is not delayed
         return self._final_report
 
-    def memories(self) -> list[int]:
-        """Return descriptors of the memory that worker processes share with the agent; it may have unread results."""
+    def memories(self) -> list[tuple[int, str]]:
+        """Return the shared memory (a descriptor) and the box of each worker process, which may have results."""
         return list(self._memories.values())
 
     def ended(self) -> list[Message]:
@@ -154,6 +148,7 @@ class Guardian:
                 self._until_ns = max(self._until_ns, message["until_ns"])
                 self._timer.arm(self._until_ns)
                 self._send({"op": "alive"})
+                self._sandbox.expire()
             case "settings":
                 self._set_up_workers(message["settings"])
             case "worker" | "command" | "helper" if procs.boot_ns() >= self._until_ns:
@@ -205,9 +200,10 @@ class Guardian:
         helper: the file for its reply, stdout, stderr."""
         token, guardian = order["token"], os.getpid()
         self._keep_output_open(token, fds[:2] if order["op"] == "command" else fds[-2:])
+        self._sandbox.prepare(order["box"])
         try:
             if order["op"] == "worker":
-                self._memories[token] = os.dup(fds[1])
+                self._memories[token] = os.dup(fds[1]), order["box"]["path"]
                 pid = os.fork()
             elif order["op"] == "helper":
                 pid = os.fork()
@@ -266,7 +262,6 @@ class Guardian:
             os.setsid()
             procs.die_with_parent(guardian)
             procs.become_subreaper()
-            self._enter_sandbox()
             signal.set_wakeup_fd(-1)
             procs.set_handler(signal.SIGCHLD, procs.DEFAULT_HANDLER)
             procs.set_mask(signal.SIG_UNBLOCK, _EXIT_SIGNALS)
@@ -294,7 +289,7 @@ class Guardian:
 
     def _execute(self, order: Message, fds: list[int], *, bounded: bool) -> None:
         try:
-            program.become(order, fds, self._usual_files, self._user, bounded=bounded)
+            program.become(order, fds, self._usual_files, lambda: self._sandbox.enter(order["box"]), bounded=bounded)
         except program.CannotStart as error:
             failure = {"op": "error", "token": order["token"], "error": str(error)[:_ERROR_MAX], "final": error.final}
             line = json.dumps(failure, ensure_ascii=False) + "\n"
@@ -308,7 +303,9 @@ class Guardian:
             os.close(fd)
         self._agent.close()
         self._timer.close()
-        for fd in (self._wake_r, self._wake_w, self._failures_r, self._failures_w, *self._memories.values()):
+        for fd in (self._wake_r, self._wake_w, self._failures_r, self._failures_w):
+            os.close(fd)
+        for fd, _ in self._memories.values():
             os.close(fd)
         for other in list(self._outputs):
             self._close_output(other)
@@ -318,8 +315,8 @@ class Guardian:
 
         self._replace_files(fds[1:])
         gc.enable()
-        if self._user is not None:
-            self._user.become()
+        self._sandbox.enter(order["box"])
+        self._sandbox.close()
         helpers.run(order["function"], order["arguments"], fds[0])
 
     def _run_worker(self, order: Message, fds: list[int]) -> None:
@@ -329,14 +326,17 @@ class Guardian:
         token = order["token"]
         procs.set_handler(signal.SIGINT, signal.default_int_handler)  # the default of Python
         self._replace_files(fds[2:])
-        procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
         gc.enable()
-        cgroups = self._cgroups.path if self._cgroups is not None and self._cgroups.memory else ""
-        if self._user is not None:
-            if self._cgroups is not None and not (cgroups and self._cgroups.delegate(token, self._user.uid)):
-                cgroups = ""
-            self._user.become()
-        settings = self._settings.of(token, cgroups)
+        box, cgroup, lent = order["box"]["path"], "", tuple[int, ...]()
+        if self._cgroups is not None and self._cgroups.memory:
+            if self._sandbox.changes_user:
+                lent = self._cgroups.lend(token)
+            else:  # to enter a cgroup takes time, and most jobs have no limit
+                cgroup = f"{self._cgroups.path}/{token}"
+        self._sandbox.enter(order["box"])
+        self._sandbox.close()
+        procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
+        settings = self._settings.of(token, box, cgroup, lent)
         worker.serve(fds[0], fds[1], settings)
 
     # ---- end of processes
@@ -488,7 +488,7 @@ class Guardian:
 
     def _drop_memory(self, token: str) -> None:
         if token in self._memories:
-            os.close(self._memories.pop(token))
+            os.close(self._memories.pop(token)[0])
 
     def _send(self, message: Message, times: int = 1) -> None:
         self._unsent += guardian_protocol.encode(message) * times
@@ -536,12 +536,12 @@ def main() -> None:
     """Run the guardian and its reaper.
 
     Arguments: descriptors of the agent's socket and of the data directory's lock; the directory of the cgroups,
-    whether they limit memory, and their limit on threads (each empty without cgroups); the kind of sandbox; the
+    whether they limit memory, and their limit on threads (each empty without cgroups); the `Policy` as JSON; the
     user of tasks (empty: the same)."""
     agent = socket.socket(fileno=int(sys.argv[1]))
     environ = dict(os.environ)
     lock = int(sys.argv[2])
-    path, memory, threads_max, kind, user = sys.argv[3:]
+    path, memory, threads_max, policy, user = sys.argv[3:]
     for fd in (agent.fileno(), lock):
         os.set_inheritable(fd, False)  # not for programs; worker processes do not exec, and keep the lock
     # the guardian exits with the agent. Signals are blocked, not ignored, so that a starting child gets its own
@@ -559,7 +559,8 @@ def main() -> None:
     gc.disable()  # a collection would copy pages shared with worker processes; the main loop creates no cycles
     gc.freeze()
     found = Cgroups(path, memory=bool(memory), threads_max=int(threads_max)) if path else None
-    guardian = Guardian(agent, found, sandbox.rules(kind, executor), TaskUser.named(user) if user else None)
+    sandbox = Sandbox(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
+    guardian = Guardian(agent, found, sandbox)
     try:
         final_report = guardian.run()
     except Exception:  # noqa: BLE001  exit even if stderr is blocked: only then are the tasks killed
@@ -567,11 +568,10 @@ def main() -> None:
         os._exit(70)
     if final_report:
         memories, ended = guardian.memories(), salvage_file(guardian.ended())
-        for fd in (lock, ended, *memories):
+        for fd in (lock, ended, *(fd for fd, _ in memories)):
             os.set_inheritable(fd, True)  # with the lock: the next executor waits for the report
-        os.execve(
-            sys.executable, procs.tiflow_program("reporter", final_report, *map(str, (ended, *memories))), environ
-        )
+        arguments = (final_report, str(ended), *(f"{fd}:{box}" for fd, box in memories))
+        os.execve(sys.executable, procs.tiflow_program("reporter", *arguments), environ)
 
 
 if __name__ == "__main__":

@@ -3,20 +3,23 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import marshal
 import os
 import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import structlog
 from msgspec.structs import asdict
 
 from tiflow.exec import guardian_protocol, helpers, procs
+from tiflow.exec.boxes import Box
 from tiflow.exec.cgroups import Cgroups
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.sandbox.policy import Policy
 from tiflow.files import memory_file
 from tiflow.spec.model import Limits
 
@@ -48,16 +51,18 @@ class GuardianClient:
 
     @classmethod
     def start(
-        cls, lock_fd: int, cgroups: Cgroups | None = None, sandbox: str = "none", user: str = ""
+        cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, user: str, passed: Collection[str]
     ) -> "GuardianClient":
-        """Start the guardian. It keeps `lock_fd` open while children may be alive. `sandbox`: kind of sandbox.
-        `user`: name of the user of tasks; "": the user of this process."""
+        """Start the guardian. It keeps `lock_fd` open while children may be alive. `user`: name of the user of tasks;
+        "": the user of this process. `passed`: the variables that tasks may know."""
         options = ["", "", ""]
         if cgroups is not None:
             options = [cgroups.path, "memory" * cgroups.memory, str(cgroups.threads_max)]
-        options += [sandbox, user]
+        options += [json.dumps(policy), user]
         # worker processes are forks of the guardian, so a task can find its environment in their memory
-        env = {name: value for name, value in os.environ.items() if not user or name.startswith(NEEDED_VARIABLES)}
+        env = {
+            name: value for name, value in os.environ.items() if name in passed or name.startswith(NEEDED_VARIABLES)
+        }
         agent_end, guardian_end = socket.socketpair()
         with guardian_end:
             process = subprocess.Popen(
@@ -100,13 +105,14 @@ class GuardianClient:
         """Send the settings of worker processes (see worker.Settings). Must be called before the first one starts."""
         self._send({"op": "settings", "settings": settings})
 
-    def start_worker(self, token: str, fds: Sequence[int]) -> None:
+    def start_worker(self, token: str, box: Box, fds: Sequence[int]) -> None:
         """Start a worker process. `fds`: its socket, the memory shared with this process, stdout and stderr."""
-        self._send({"op": "worker", "token": token}, fds)
+        self._send({"op": "worker", "token": token, "box": box.order}, fds)
 
     def start_command(
         self,
         token: str,
+        box: Box,
         argv: Sequence[str],
         env: Mapping[str, str],
         cwd: str,
@@ -129,6 +135,7 @@ class GuardianClient:
         message: Message = {
             "op": "command",
             "token": token,
+            "box": box.order,
             "argv": list(argv),
             "env": dict(env),
             "cwd": cwd,
@@ -146,13 +153,13 @@ class GuardianClient:
             file.write(marshal.dumps(dict(secrets)))
             self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
 
-    async def run_helper(self, function: str, *arguments: object) -> list[str]:
+    async def run_helper(self, box: Box, function: str, *arguments: object) -> list[str]:
         """Call a function of `helpers` in a new process, which is killed if this call is canceled. Raises
         InvalidArgument, OSError."""
         token = f"h{next(self._helper_numbers)}"
         with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
             unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
-            order = {"op": "helper", "token": token, "function": function, "arguments": arguments}
+            order = {"op": "helper", "token": token, "box": box.order, "function": function, "arguments": arguments}
             self._send(order, [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)

@@ -1,7 +1,7 @@
 """Helper processes do the file work whose amount a job determines: they match its patterns.
 
 A thread of the agent could not be stopped, and would compete with the event loop. The guardian forks a helper, which
-runs as the user of tasks, writes its reply to a file in memory, and exits.
+runs in the box of a task, writes its reply to a file in memory, and exits.
 """
 
 import json

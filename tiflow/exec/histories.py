@@ -7,7 +7,7 @@ which its data belongs. If a leader has other ones, the directories of jobs that
 
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -16,8 +16,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import layout, logs, task_user
-from tiflow.exec.trees import make_writable
+from tiflow.exec import layout, logs
 from tiflow.files import sync_directory
 from tiflow.security.files import write_file
 
@@ -78,13 +77,12 @@ class Histories:
 
     def _set_aside(self, old: Lineage, new: Lineage) -> list[int]:
         owners: dict[int, str] = {}
-        for directory, access in self._directories():
-            with access:
-                for uid in logs.job_uids(directory):
-                    if (owner := _owner(old, uid)) != _owner(new, uid):
-                        _rename(directory, str(uid), f"{uid}.{owner}")
-                        owners[uid] = owner
-                sync_directory(directory)
+        for directory in self._directories():
+            for uid in logs.job_uids(directory):
+                if (owner := _owner(old, uid)) != _owner(new, uid):
+                    _rename(directory, str(uid), f"{uid}.{owner}")
+                    owners[uid] = owner
+            sync_directory(directory)
         for owner in sorted(set(owners.values())):
             log.warning(
                 "job_data_set_aside",
@@ -95,19 +93,14 @@ class Histories:
         return sorted(owners)
 
     def _bring_back(self, lineage: Lineage) -> None:
-        for directory, access in self._directories():
-            with access:
-                for name in os.listdir(directory):
-                    uid, _, owner = name.partition(".")
-                    if owner and uid.isascii() and uid.isdigit() and owner == _owner(lineage, int(uid)):
-                        _rename(directory, name, uid)
+        for directory in self._directories():
+            for name in os.listdir(directory):
+                uid, _, owner = name.partition(".")
+                if owner and uid.isascii() and uid.isdigit() and owner == _owner(lineage, int(uid)):
+                    _rename(directory, name, uid)
 
-    def _directories(self) -> Iterator[tuple[str, AbstractContextManager[None]]]:
-        for kind in layout.KINDS:
-            if os.path.isdir(directory := f"{self._data_dir}/{kind}"):
-                with task_user.file_access():
-                    make_writable(directory)
-                yield directory, nullcontext() if kind == "logs" else task_user.file_access()
+    def _directories(self) -> Iterator[str]:
+        return filter(os.path.isdir, (f"{self._data_dir}/{kind}" for kind in layout.KINDS))
 
 
 def _owner(lineage: Lineage, uid: int) -> str:
@@ -116,6 +109,6 @@ def _owner(lineage: Lineage, uid: int) -> str:
 
 
 def _rename(directory: str, old: str, new: str) -> None:
-    if os.path.lexists(target := f"{directory}/{new}"):  # tasks can create any name
+    if os.path.lexists(target := f"{directory}/{new}"):  # tasks of earlier releases could create any name
         os.rename(target, f"{target}.{os.urandom(4).hex()}")
     os.rename(f"{directory}/{old}", target)

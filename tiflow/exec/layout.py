@@ -7,9 +7,12 @@
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `histories`
     histories.json                                       see `histories`
-    store-dir                                            link whose text names the directory in the shared store
-    work/…                                               working directories of running attempts
-    tokens/…                                             see `task_tokens`
+    work/<box>/                                          all that one process of a task can use; see `boxes`
+    work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
+    work/<box>/result.…, files.…                         what it has made, until it is moved; see `keeping`
+    work/<box>.batch                                     see `salvage`
+    public/ca.pem                                        the certificate by which tasks recognize the masters
+    public/store-dir                                     link whose text names the directory in the shared store
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`
     journal                                              see `journal`
@@ -18,18 +21,47 @@ Standard library only: worker processes import this.
 """
 
 import os
-from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from tiflow import shared_store
 from tiflow.exec import logs
 from tiflow.exec.trees import remove_tree
 
 KINDS = ("results", "files", "logs")
-#: `task_user.file_access`, for all kinds but logs; not imported, because members would start more slowly
-Access: TypeAlias = Callable[[], AbstractContextManager[None]]
+
+
+def boxes_dir(data_dir: str) -> str:
+    return f"{data_dir}/work"
+
+
+def public_dir(data_dir: str) -> str:
+    return f"{data_dir}/public"
+
+
+def data_dir_of(box: str) -> str:
+    return box.rsplit("/", 2)[0]
+
+
+def tmp_dir(box: str) -> str:
+    return f"{box}/tmp"
+
+
+def token_path(box: str) -> str:
+    return f"{box}/token"
+
+
+def batch_path(box: str) -> str:
+    return f"{box}.batch"
+
+
+def new_result(box: str, index: int, attempt: int) -> str:
+    return f"{box}/result.{index}.{attempt}"
+
+
+def new_files(box: str, index: int, attempt: int) -> str:
+    return f"{box}/files.{index}.{attempt}"
 
 
 def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
@@ -41,8 +73,8 @@ def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int
 
 
 def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
-    """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks may have made
-    other directories with any name."""
+    """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks of earlier
+    releases may have made other directories with any name."""
     found = []
     for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
         index, _, attempt = path.name.partition(".")
@@ -55,19 +87,15 @@ def _is_uint32(name: str) -> bool:
     return name.isascii() and name.isdigit() and int(name) < 2**32
 
 
-def job_uids(data_dir: str, as_task: Access) -> list[int]:
+def job_uids(data_dir: str) -> list[int]:
     """Return the uids of the jobs that have results, files or logs here."""
-    uids: set[int] = set()
-    for kind in KINDS:
-        with nullcontext() if kind == "logs" else as_task():
-            uids.update(logs.job_uids(f"{data_dir}/{kind}"))
-    return sorted(uids)
+    return sorted({uid for kind in KINDS for uid in logs.job_uids(f"{data_dir}/{kind}")})
 
 
 def store_dir(data_dir: str) -> str:
     """Return the directory of the shared store that gets new results; "": its top."""
     try:
-        return os.readlink(f"{data_dir}/store-dir")
+        return os.readlink(f"{public_dir(data_dir)}/store-dir")
     except FileNotFoundError:
         return ""
 
@@ -76,18 +104,17 @@ def set_store_dir(data_dir: str, directory: str) -> None:
     """Tell the processes of tasks the directory. Every user can read a link, and a short one needs no disk space."""
     if directory != store_dir(data_dir):
         with suppress(FileNotFoundError):
-            os.unlink(f"{data_dir}/store-dir")
+            os.unlink(f"{public_dir(data_dir)}/store-dir")
         if directory:
-            os.symlink(directory, f"{data_dir}/store-dir")
+            os.symlink(directory, f"{public_dir(data_dir)}/store-dir")
 
 
-def mark_shared(data_dir: str, job_uid: int, directory: str) -> None:
-    """Mark a job that has results in a directory of the shared store, so that they are removed with it."""
-    mark = f"{data_dir}/results/{job_uid}/shared.{directory}".removesuffix(".")
-    if not os.path.exists(mark):
-        os.makedirs(os.path.dirname(mark), exist_ok=True)
-        with suppress(FileExistsError):
-            open(mark, "xb").close()  # "wb" would wait if a task has put a named pipe there
+def mark_shared(data_dir: str, job_uid: int) -> None:
+    """Mark a job that has results in the shared store, so that they are removed with it."""
+    mark = Path(f"{data_dir}/results/{job_uid}/shared.{store_dir(data_dir)}".removesuffix("."))
+    if not mark.exists():
+        mark.parent.mkdir(parents=True, exist_ok=True)
+        mark.touch()
 
 
 def store_dirs(data_dir: str, job_uid: int) -> list[str]:
@@ -96,10 +123,9 @@ def store_dirs(data_dir: str, job_uid: int) -> list[str]:
     return [directory for name, _, directory in names if name == "shared" and shared_store.is_directory(directory)]
 
 
-def remove_job(data_dir: str, job_uid: int, groups: Collection[str], as_task: Access) -> None:
+def remove_job(data_dir: str, job_uid: int, groups: Collection[str]) -> None:
     """Remove the results, files and logs of a job, or of some of its groups."""
     for kind in KINDS:
         job = f"{data_dir}/{kind}/{job_uid}"
         for path in [f"{job}/{group}" for group in groups] or [job]:
-            with nullcontext() if kind == "logs" else as_task():
-                remove_tree(path)
+            remove_tree(path)

@@ -25,13 +25,13 @@ from tiflow import log as logging_setup
 from tiflow.config.executor import ExecutorConfig, check_executor
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import capacity, cgroups, procs, sandbox, task_user
+from tiflow.exec import capacity, cgroups, confinement, procs, task_user
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Bounds, threads_max
+from tiflow.exec.boxes import Boxes
 from tiflow.exec.disk import DiskMonitor
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.location import location
-from tiflow.exec.trees import remove_tree
 from tiflow.ids import new_uid
 from tiflow.security.principal import EXECUTOR
 from tiflow.spec.diagnosis import NO_MEMORY_CONTROLLER
@@ -48,9 +48,9 @@ if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
 
 LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets to kill its children
 FILES_PER_SLOT = (
-    15  #: sockets, pipes and tokens of three worker processes, one of which writes logs; a command needs fewer
+    18  #: sockets, pipes and tokens of three worker processes, one of which writes logs; a command needs fewer
 )
-FILES_PER_BLOCKED = 5  #: files of a task that waits for other jobs: one worker process or command
+FILES_PER_BLOCKED = 6  #: files of a task that waits for other jobs: one worker process or command
 OTHER_THREADS = 8  #: periodic checks, and connections
 OTHER_FILES = 100  #: connections, and results and logs that are read
 RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
@@ -60,12 +60,12 @@ LEADER_WAIT_S_MAX = 300.0  #: the same before `drain-timeout`; the masters may b
 log = structlog.get_logger()
 
 
-def run(config: ExecutorConfig) -> int:
+def run(config: ExecutorConfig, config_path: str = "") -> int:
     """Run an executor until SIGTERM or SIGINT. Return the exit code. Raises TiflowError if it cannot run."""
     try:
         config = check_executor(config)
         with logging_setup.in_background(**asdict(config.log)):
-            return _run(config)
+            return _run(config, config_path)
     except OSError as error:
         raise FailedPrecondition(
             f"data-dir = {config.data_dir}: {error.strerror or error}; check that the disk is healthy and has free "
@@ -73,45 +73,33 @@ def run(config: ExecutorConfig) -> int:
         ) from error
 
 
-def _run(config: ExecutorConfig) -> int:
+def _run(config: ExecutorConfig, config_path: str) -> int:
     restart = procs.Restart()
-    user = _task_user(config)
+    user, uids = confinement.task_user_of(config)
     data_dir = prepare(config.data_dir, private=user is None)
     with lock(data_dir) as lock_fd:
         uid = identity(data_dir)
-        with task_user.file_access():
-            remove_tree(f"{data_dir}/work")
-        kind = sandbox.NONE if config.sandbox.level == "off" else sandbox.best()
+        sandbox = confinement.set_up(config, config_path, data_dir, user, uids)
+        settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
         # with the location: a copy of the data directory must not clear the cgroup of the original
         groups, cgroup_mode = _cgroups(config, f"{uid}-{location(data_dir)}")
-        guardian = GuardianClient.start(lock_fd, groups, kind, config.sandbox.user)
+        guardian = GuardianClient.start(lock_fd, groups, sandbox.policy, user.name if user else "", settings.env)
         try:
-            settings = _task_settings(config, data_dir, user)  # first: tasks must not inherit the variables of gRPC
             eventloop.prepare_grpc()
             logging_setup.capture_grpc()
             tls, enrollment = _tls(config, data_dir)
             config = replace(config, name=_name(config, tls))
-            eventloop.run(_serve(config, settings, uid, guardian, restart, kind, cgroup_mode, tls, enrollment))
+            eventloop.run(_serve(config, settings, uid, guardian, restart, sandbox, cgroup_mode, tls, enrollment))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
         finally:
             guardian.close()
     return 0
 
 
-def _task_user(config: ExecutorConfig) -> task_user.TaskUser | None:
-    if not config.sandbox.user:
-        return None
-    try:
-        private = {"key-path": config.security.key_path, "token-file": config.security.token_file}
-        return task_user.set_up(config.sandbox.user, config.data_dir, private)
-    except task_user.Unusable as error:
-        raise FailedPrecondition(f"sandbox.user = {config.sandbox.user}: {error}") from None
-
-
 def prepare(path: str, *, private: bool = True) -> str:
     """Create the data directory if needed, and return its absolute path. Raises FailedPrecondition."""
-    data_dir = prepare_data_dir(path, private=private).absolute()
-    for part in ("logs", "results"):
+    data_dir = prepare_data_dir(path, private=private).resolve()
+    for part in ("logs", "results", "files"):
         (data_dir / part).mkdir(0o700, exist_ok=True)
     return str(data_dir)
 
@@ -187,7 +175,7 @@ async def _serve(
     uid: str,
     guardian: GuardianClient,
     restart: procs.Restart,
-    sandbox_kind: str,
+    sandbox: confinement.Confinement,
     cgroup_mode: str,
     tls: "Tls | None",
     enrollment: "Enrollment | None",
@@ -198,7 +186,6 @@ async def _serve(
     from tiflow.exec.members import Members
     from tiflow.exec.runner import Runner, now
     from tiflow.exec.session import Identity, Session
-    from tiflow.exec.task_tokens import TaskTokens
     from tiflow.framework import types
     from tiflow.rpc import expiry
     from tiflow.rpc.callers import Connections
@@ -219,13 +206,13 @@ async def _serve(
     key = os.urandom(KEY_BYTES)  # only now: tasks are forks of the guardian, and must not have it in their memory
     connections = Connections(credentials, (config.addr, config.advertise_addr))
     gate = Gate(uid, key, connections, is_insecure=config.security.insecure)
-    tokens = TaskTokens(f"{data_dir}/tokens", key, tls.ca_path if tls else "")
-    runner = Runner(agent, guardian, journal, settings, members, tokens)
+    boxes = Boxes(data_dir, key, tls.ca_path if tls else "", sandbox.policy, sandbox.uids, config.env)
+    runner = Runner(agent, guardian, journal, settings, members, boxes)
     runner.attach(
-        on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox_kind != sandbox.NONE)
+        on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
     )
     await guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
-    labels = {versions.LABEL: versions.PYTHON, "sandbox": sandbox_kind}
+    labels = {versions.LABEL: versions.PYTHON} | sandbox.labels
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(_exit_on_bug)
@@ -368,7 +355,6 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
     return Settings(
         data_dir=data_dir,
-        work_dir=f"{data_dir}/work",
         log_bytes_max=config.log_bytes_max,
         result_bytes_max=config.result_bytes_max,
         env=passed | (user.variables if user else {}) | config.env,

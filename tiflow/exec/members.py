@@ -19,6 +19,7 @@ from msgspec import Struct
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec import member_protocol
 from tiflow.exec.actions import Run
+from tiflow.exec.boxes import Boxes
 from tiflow.exec.command_slot import CommandSlot
 from tiflow.exec.liveness import Liveness
 from tiflow.exec.masters import Masters
@@ -60,8 +61,8 @@ log = structlog.get_logger()
 class MemberSlot(CommandSlot):
     """The process of a member, the pipes of its output, and the socket between member and agent."""
 
-    def __init__(self, token: str, run: Run, started: float, data_dir: str, log_bytes_max: int) -> None:
-        super().__init__(token, run, started, data_dir, log_bytes_max)
+    def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
+        super().__init__(token, run, started, boxes, log_bytes_max)
         self.sock, member_end = socket.socketpair()
         self.child_fds.append(member_end.detach())
         self.link: Link | None = None
@@ -92,8 +93,8 @@ class MemberSlot(CommandSlot):
     def is_master(self) -> bool:
         return not self.work.kind
 
-    def close(self) -> None:
-        super().close()
+    def close(self, *, may_run: bool = False) -> None:
+        super().close(may_run=may_run)
         for task in (self.serving, self.watching):
             if task is not None:
                 task.cancel()
@@ -114,7 +115,9 @@ class Members:
     """The members on this executor. `entries`: `module:Class` of configured job types. `on_report` is called when
     there are new reports to send."""
 
-    def __init__(self, keeper: Keeper, entries: Mapping[str, str], masters: Masters, channels: Channels) -> None:
+    def __init__(
+        self, keeper: Callable[[str], Keeper], entries: Mapping[str, str], masters: Masters, channels: Channels
+    ) -> None:
         self.masters = masters
         self.on_report: Callable[[], None] = lambda: None
         self._keeper = keeper
@@ -215,7 +218,7 @@ class Members:
             group=assignment.group,
             index=slot.run.start,
             entry=self._entries.get(work.type, ""),
-            keeper=self._keeper,
+            keeper=self._keeper(slot.box.path),
             rows=rows,
         )
 

@@ -10,30 +10,26 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import pairwise
-from pathlib import PurePath
 from typing import BinaryIO, TypedDict
 
-from tiflow.exec import layout, task_user
-from tiflow.exec.trees import make_writable, open_regular, remove_tree
+from tiflow.exec import layout
+from tiflow.exec.trees import make_writable, open_regular
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
 DEPTH_MAX = 100  #: levels of directories; functions of the standard library recurse for each
-KEPT_DEPTH = 3  #: directories above that of an attempt that may be new: see `layout.files_path`
 NAMED_MAX = 5  #: file names in a log line
 
 
-def collect(directory: str, patterns: Sequence[str], kept: str, resumes: bool = False) -> list[str]:
+def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
-    they may point anywhere. The caller removes the remaining files. `resumes`: a process that died may have begun.
+    they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
 
     The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
 
     Return lines for the task's log. Raises OSError if a file cannot be moved.
     """
     if patterns:
-        if not resumes and os.path.lexists(kept):  # a restored cluster repeats the numbers of attempts
-            remove_tree(kept)
         os.makedirs(kept, exist_ok=True)  # an empty directory means that the attempt has no output files
     split = [_split(pattern) for pattern in patterns]
     files = size = left_size = 0
@@ -55,7 +51,7 @@ def collect(directory: str, patterns: Sequence[str], kept: str, resumes: bool = 
             shutil.move(path, target)
             _sync(target)
     if patterns:
-        for parent in (*(parent for parent, _, _ in os.walk(kept)), *map(str, PurePath(kept).parents[:KEPT_DEPTH])):
+        for parent, _, _ in os.walk(kept):
             _sync(parent)
     lines = []
     if patterns and not files:
@@ -70,7 +66,7 @@ def collect(directory: str, patterns: Sequence[str], kept: str, resumes: bool = 
 
 
 def _sync(path: str) -> None:
-    with suppress(PermissionError):  # the task has made it unreadable, or only the executor may read the directory
+    with suppress(PermissionError):  # the task has made it unreadable
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -95,14 +91,18 @@ def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
             yield KeptFile(group=group, index=index, attempt=attempt, name=name, size_bytes=size)
 
 
-@task_user.file_access()
 def open_kept(path: str, name: str) -> BinaryIO:
     """Open a file in a directory of results or output files. Raises FileNotFoundError, also for paths that leave
     it, or another OSError."""
-    file = f"{path}/{name}"
-    if not os.path.isfile(file) or os.path.realpath(file) != f"{os.path.realpath(path)}/{name}":
+    wanted = f"{os.path.realpath(os.path.dirname(path))}/{os.path.basename(path)}/{name}"
+    if not os.path.isfile(wanted) or os.path.realpath(wanted) != wanted:
         raise FileNotFoundError(name)
-    return open(file, "rb", opener=open_regular)  # a task may have replaced it since the check
+    file = open(wanted, "rb", opener=open_regular)  # noqa: SIM115
+    # a task may still have the directory open, and have put a link there since the check
+    if os.readlink(f"/proc/self/fd/{file.fileno()}") != wanted:
+        file.close()
+        raise FileNotFoundError(name)
+    return file
 
 
 def _files(directory: str) -> Iterator[str]:

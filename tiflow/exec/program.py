@@ -11,11 +11,11 @@ import errno
 import marshal
 import os
 import signal
+from collections.abc import Callable
 from typing import Never
 
 from tiflow.exec import MEMBER_FD_VARIABLE, procs
 from tiflow.exec.guardian_protocol import Message
-from tiflow.exec.task_user import TaskUser
 
 #: the machine or this process lacks resources temporarily
 TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
@@ -29,13 +29,15 @@ class CannotStart(Exception):
         self.final = final
 
 
-def become(order: Message, fds: list[int], usual_files: int, user: TaskUser | None, *, bounded: bool) -> Never:
+def become(
+    order: Message, fds: list[int], usual_files: int, enter_box: Callable[[], None], *, bounded: bool
+) -> Never:
     """Replace this process by the program of a message of `GuardianClient.start_command`.
 
     Args:
         fds: Descriptors of stdout and stderr, for a member of its socket to the agent, and of its secrets.
         usual_files: The soft limit on open files, unless `order` has a limit.
-        user: If given, the program runs as this user.
+        enter_box: Restricts this process. Raises OSError.
         bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
 
     Raises:
@@ -55,8 +57,10 @@ def become(order: Message, fds: list[int], usual_files: int, user: TaskUser | No
         for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
             procs.set_handler(signum, procs.DEFAULT_HANDLER)
         limits = order["limits"]
-        if user is not None:
-            user.become()
+        try:
+            enter_box()
+        except OSError as error:
+            raise CannotStart(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
         if cwd:
             _enter(cwd, order["directory"])
         procs.limit_open_files(usual_files)

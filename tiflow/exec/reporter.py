@@ -95,11 +95,11 @@ def main() -> None:
     """Run the reporter.
 
     Arguments: the report as JSON, and descriptors for `salvage`: of ended commands, and of the memory of each worker
-    process. Another inherited descriptor keeps the data directory locked."""
+    process, as FD:BOX. Another inherited descriptor keeps the data directory locked."""
     signal.alarm(LIFETIME_S_MAX)
-    fds = [int(fd) for fd in sys.argv[2:]]
-    found = [report for fd in fds[:1] for report in salvage.commands(fd)]
-    found += [report for fd in fds[1:] for report in salvage.reports(fd)]
+    found = [report for fd in sys.argv[2:3] for report in salvage.commands(int(fd))]
+    for fd, box in (argument.split(":", 1) for argument in sys.argv[3:]):
+        found += salvage.reports(int(fd), box)
     outcome = deliver(json.decode(sys.argv[1], type=Report), time.monotonic() + REPORT_S_MAX, found)
     stderr.write_or_drop(
         f"tiflow executor: its agent died; its tasks were killed; reported to the leader: {escape(outcome)}\n"

@@ -4,7 +4,6 @@ Worker processes and members import this.
 """
 
 import hashlib
-import os
 
 from msgspec import Struct
 
@@ -19,9 +18,11 @@ class ResultTooLarge(Exception):
 
 
 class Keeper(Struct, frozen=True):
-    data_dir: str
+    box: str
     result_bytes_max: int
-    results_url: str = ""  #: URL of the shared store; "": large results are stored below data_dir
+    results_url: str = (
+        ""  #: URL of the shared store; "": large results are stored in the box, from which the agent moves them
+    )
 
     def keep(self, job_uid: int, group: str, index: int, attempt: int, data: bytes) -> Result:
         """Store an encoded result, if it is large. Return the result itself, or a reference to it.
@@ -37,20 +38,18 @@ class Keeper(Struct, frozen=True):
                 f"the result must have at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
             )
         digest = hashlib.sha256(data).hexdigest()
-        path = layout.result_path(self.data_dir, job_uid, group, index, attempt)
+        path = layout.new_result(self.box, index, attempt)
         if self.results_url:
-            directory = layout.store_dir(self.data_dir)
+            directory = layout.store_dir(layout.data_dir_of(self.box))
             url = shared_store.result_url(self.results_url, directory, job_uid, group, index, attempt)
-            layout.mark_shared(self.data_dir, job_uid, directory)
             shared_store.put(url, data)
             return KeptResult(len(data), digest, url)
         try:
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            with create_file(f"{path}.tmp") as file:
+            with create_file(path) as file:
                 file.write(data)
-            os.rename(f"{path}.tmp", path)
         except OSError as error:
             raise OSError(
-                f"the executor cannot keep this result of {len(data)} bytes in {self.data_dir}: {error.strerror}"
+                f"the executor cannot keep this result of {len(data)} bytes in {layout.data_dir_of(self.box)}: "
+                f"{error.strerror}"
             ) from error
         return KeptResult(len(data), digest)

@@ -5,18 +5,20 @@ import os
 import signal
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import structlog
 
 from tiflow import shared_store
 from tiflow.errors import InvalidArgument
-from tiflow.exec import capacity, layout, member_protocol, procs, task_user
+from tiflow.exec import capacity, keeping, layout, member_protocol, procs, task_user
 from tiflow.exec.actions import Action, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
 from tiflow.exec.attempts import AttemptStore
-from tiflow.exec.command_slot import REMOVER, CannotStart, CommandSlot, StdoutResult, discard, expand_command
+from tiflow.exec.boxes import REMOVER, Box, Boxes, clear
+from tiflow.exec.command_slot import CannotStart, CommandSlot, StdoutResult, expand_command
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.histories import Histories
@@ -25,10 +27,8 @@ from tiflow.exec.members import Members, MemberSlot
 from tiflow.exec.outbox import Used
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.results import ResultTooLarge
-from tiflow.exec.task_tokens import TaskTokens
 from tiflow.exec.verdicts import describe_end
 from tiflow.exec.worker import Damaged, Settings
-from tiflow.exec.worker_resources import remove
 from tiflow.exec.workers import WorkerProcess, Workers
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import cut
@@ -55,12 +55,12 @@ class Runner:
         journal: Journal,
         settings: Settings,
         members: Members,
-        tokens: TaskTokens,
+        boxes: Boxes,
     ) -> None:
-        self._task_tokens = tokens
+        self._boxes = boxes
         self.agent = agent
         self.members = members
-        self.settings = settings  #: work_dir is the directory of all slots
+        self.settings = settings
         self.on_change: Callable[[], None] = lambda: None
         self.recent_output = RecentOutput()
         self.ended_attempts = AttemptStore(f"{settings.data_dir}/attempts.db")
@@ -72,7 +72,7 @@ class Runner:
         self._stuck: dict[str, str] = {}  #: token → killed processes that hang in the kernel
         self._oom_kills = capacity.oom_kills()
         self._workers = Workers(
-            guardian, settings, self.recent_output, tokens, agent.slots, self._collect_results, self._release_child
+            guardian, settings, self.recent_output, boxes, agent.slots, self._collect_results, self._release_child
         )
         self._without_workers = True  #: whether none was forked since the start, or since all were killed
         self._commands: dict[int, CommandSlot] = {}  #: by slot
@@ -135,8 +135,8 @@ class Runner:
 
     def attempts(self) -> list[Attempt]:
         """Return the running attempts."""
-        commands = [Attempt(command.token, command.work_dir) for command in self._commands.values()]
-        return commands + [Attempt(worker.token, worker.work_dir) for worker in self._workers.busy.values()]
+        commands = [Attempt(command.token, command.box) for command in self._commands.values()]
+        return commands + [Attempt(worker.token, worker.box) for worker in self._workers.busy.values()]
 
     def kill_for_excess(self, token: str, reason: str) -> None:
         """Kill an attempt that exceeds a limit; the task fails with `reason`."""
@@ -155,7 +155,7 @@ class Runner:
         fails. If there were several, any of them may be the cause; the leader retries them."""
         actions: list[Action] = []
         for slot in list(self._workers.busy):
-            actions += self._read_results(slot)
+            actions += self._read_results(slot, blocks=True)
         self.agent.drain(now())
         if error and self.agent.busy_slots == 1:
             self._fail_running(error)
@@ -178,7 +178,7 @@ class Runner:
 
     def kept_jobs(self) -> list[int]:
         """Return the uids of the jobs that have results or logs here."""
-        return layout.job_uids(self.settings.data_dir, task_user.file_access)
+        return layout.job_uids(self.settings.data_dir)
 
     def remove_jobs(self, job_uids: Sequence[int], groups: Sequence[str] = ()) -> None:
         """Remove the results and logs of deleted jobs, or of some of their groups, in the background."""
@@ -205,14 +205,14 @@ class Runner:
         data_dir, url = self.settings.data_dir, self.settings.results_url.rstrip("/")
         for uid in job_uids:
             try:
-                with task_user.file_access():
-                    for directory in layout.store_dirs(data_dir, uid) if url else ():
-                        for group in groups or ("",):
+                for directory in layout.store_dirs(data_dir, uid) if url else ():
+                    for group in groups or ("",):
+                        with task_user.file_access():
                             shared_store.remove(f"{shared_store.job_url(url, directory, uid)}/{group}".rstrip("/"))
             except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
                 log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
                 continue  # the mark stays, so that the removal is retried after the next `Kept` message
-            layout.remove_job(data_dir, uid, groups, task_user.file_access)
+            layout.remove_job(data_dir, uid, groups)
 
     async def all_killed(self) -> None:
         """Wait until a KillAll in progress is complete."""
@@ -245,7 +245,7 @@ class Runner:
 
     def _variables(self, run: Run) -> dict[str, str]:
         """Return the environment variables of a batch."""
-        return self.cluster | self._task_tokens.variables | self._identity(run)
+        return self.cluster | self._identity(run)
 
     @staticmethod
     def _identity(run: Run) -> dict[str, str]:
@@ -262,24 +262,22 @@ class Runner:
     def _run_command(self, run: Run) -> None:
         argv, env, cwd = expand_command(run)
         settings = self.settings
-        command = CommandSlot(self._token(run.slot, "c"), run, now(), settings.data_dir, settings.log_bytes_max)
+        command = CommandSlot(self._token(run.slot, "c"), run, now(), self._boxes, settings.log_bytes_max)
         assert isinstance(run.assignment.spec.work, Command)
         if run.assignment.spec.work.result:
-            command.stdout_result = StdoutResult(settings.result_bytes_max, settings.work_dir)
+            command.stdout_result = StdoutResult(settings.result_bytes_max, layout.boxes_dir(settings.data_dir))
         self._start_command(command, argv, env, cwd)
 
     def _run_member(self, run: Run) -> None:
         settings = self.settings
-        member = MemberSlot(self._token(run.slot, "m"), run, now(), settings.data_dir, settings.log_bytes_max)
+        member = MemberSlot(self._token(run.slot, "m"), run, now(), self._boxes, settings.log_bytes_max)
         self._start_command(member, procs.tiflow_program("member"), {}, "")
         self.members.begin(member, lambda signum: self._guardian.signal(member.token, signum))
 
     def _start_command(self, command: CommandSlot, argv: list[str], env: dict[str, str], cwd: str) -> None:
         run, assignment = command.run, command.run.assignment
         self._commands[run.slot] = command
-        command.token_file = self._task_tokens.new_file()
-        command.token_file.write(run)
-        env = self.settings.env | self._variables(run) | {"TIFLOW_TOKEN_FILE": command.token_file.path} | env
+        env = self.settings.env | self._variables(run) | command.box.variables | env
         env |= self._identity(run)
         if run.start in assignment.traceparents:
             env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
@@ -292,6 +290,7 @@ class Runner:
         task = (assignment.placement, run.start) if only_exit_code else None
         self._guardian.start_command(
             command.token,
+            command.box,
             argv,
             env,
             cwd or command.work_dir,
@@ -338,7 +337,7 @@ class Runner:
         self._workers.forget()
         self._without_workers = True
         for command in self._commands.values():
-            command.close()
+            command.close(may_run=True)
             if isinstance(command, MemberSlot):
                 self.members.forget(command)
         self._commands.clear()
@@ -354,7 +353,7 @@ class Runner:
     def _collect_results(self, slot: int) -> None:
         self.do(self._read_results(slot))
 
-    def _read_results(self, slot: int) -> list[Action]:
+    def _read_results(self, slot: int, *, blocks: bool = False) -> list[Action]:
         """Pass the results in the shared memory of a worker process to the agent."""
         worker = self._workers.busy[slot]
         run = worker.run
@@ -364,7 +363,7 @@ class Runner:
         results: list[Result] = []
         run_us = cpu_us = memory_bytes = 0
         try:
-            ends = worker.ends()
+            ends = worker.ends(blocks=blocks)
         except Damaged as error:
             log.warning("worker_memory_damaged", job=run.assignment.job_id, error=str(error))
             self._signal(slot, signal.SIGKILL)  # `_worker_died` fails the running task
@@ -391,7 +390,7 @@ class Runner:
             actions += self.agent.succeeded(
                 slot, run.number, results, run_us, now(), cpu_us=cpu_us, memory_bytes=memory_bytes
             )
-        if done:
+        if done and not worker.is_keeping:
             self._workers.batch_ended(slot)
             actions += self.agent.batch_ended(slot, run.number, now())
         return actions
@@ -436,17 +435,26 @@ class Runner:
     def _worker_ended(self, message: Message) -> None:
         slot = self._workers.slot_of(message["token"])
         actions = [] if slot is None else self._read_results(slot)  # tasks that it has completed count
+        if slot in self._workers.busy and self._workers.busy[slot].is_keeping:
+            self._run_in_background(self._worker_ended_later(self._workers.busy[slot], message))
+            self.do(actions)
+            return
         worker = self._workers.ended(message["token"])
         self.do(actions)
         if slot is not None and worker is not None and worker.run is not None:  # else its batch had ended
             self._run_in_background(self._worker_died(slot, worker, worker.run, message))
+
+    async def _worker_ended_later(self, worker: WorkerProcess, message: Message) -> None:
+        if worker.is_keeping:
+            await worker.wait_until_kept()
+        self._worker_ended(message)
 
     async def _worker_died(self, slot: int, worker: WorkerProcess, run: Run, message: Message) -> None:
         position = worker.position()
         running = position[0] if position is not None else None
         error = message.get("excess") or f"worker {self._describe_exit(message)}"
         if "excess" in message:
-            await asyncio.to_thread(remove, worker.work_dir)  # its files are not kept
+            await asyncio.to_thread(clear, worker.box.work_dir)  # its files are not kept
         level = "debug" if worker.stopping else "warning"
         getattr(log, level)("worker_died", slot=slot, error=error, job=run.assignment.job_id, task=running)
         # after a signal, the last line is the end of the traceback that faulthandler writes
@@ -454,11 +462,11 @@ class Runner:
             error = f"{error}: {line}"
         if running is not None:
             try:
-                await self._collect_files(run, running, worker.work_dir, worker.note, resumes=True)
+                await self._collect_files(run, running, worker.box, worker.note)
             except OSError as problem:
                 worker.note(f"tiflow: {problem}")
+            self._mark_shared(run)
         worker.close()
-        discard(worker.work_dir)
         memory_bytes = message.get("memory_bytes", 0)
         self.do(self.agent.worker_died(slot, run.number, running, error, now(), memory_bytes=memory_bytes))
 
@@ -467,7 +475,7 @@ class Runner:
         final = message.get("final", False) and command.has_room  # else another executor may have space
         error, exit_code = self._outcome(message)
         if "excess" in message:
-            await asyncio.to_thread(remove, command.work_dir)  # its files are not kept
+            await asyncio.to_thread(clear, command.work_dir)  # its files are not kept
         if "excess" in message or "error" in message:
             command.note(f"tiflow: {error}")
         if "cut" in message:
@@ -479,9 +487,9 @@ class Runner:
         try:
             command.read_remaining()
             if command.run.assignment.spec.outputs or command.has_left_files():
-                await self._collect_files(command.run, command.run.start, command.work_dir, command.note)
+                await self._collect_files(command.run, command.run.start, command.box, command.note)
             if not error and self._commands.get(slot) is command:
-                result = await command.keep(self.settings.keeper)
+                result = await command.keep(self.settings.keeper(command.box.path))
         except (ResultTooLarge, OSError) as problem:
             command.note(f"tiflow: {problem}")
             error, final = error or cut(str(problem)), final or isinstance(problem, ResultTooLarge)
@@ -501,19 +509,23 @@ class Runner:
             )
         )
 
-    async def _collect_files(
-        self, run: Run, index: int, work_dir: str, note: Callable[[str], None], *, resumes: bool = False
-    ) -> None:
+    def _mark_shared(self, run: Run) -> None:
+        """A process that has died may have put a result into the shared store, which must be removed with its job."""
+        with suppress(OSError):
+            if self.settings.results_url:
+                layout.mark_shared(self.settings.data_dir, run.assignment.job_uid)
+
+    async def _collect_files(self, run: Run, index: int, box: Box, note: Callable[[str], None]) -> None:
         """Store the output files of a task whose process has exited. This is part of the task, so it ends soon after
         the task is stopped. Raises OSError."""
         task = run.assignment
-        kept = layout.files_path(self.settings.data_dir, task.job_uid, task.group, index, task.attempt)
+        kept = layout.new_files(box.path, index, task.attempt)
         limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._signaled else None)
         try:
             async with limit:
                 if limit.when() is None:
                     self._collecting[run.slot] = limit
-                lines = await self._guardian.run_helper("collect", work_dir, task.spec.outputs, kept, resumes)
+                lines = await self._guardian.run_helper(box, "collect", box.work_dir, task.spec.outputs, kept)
         except (OSError, InvalidArgument) as error:
             if task.spec.outputs:  # else only a line of the log is missing
                 reason = "that takes too long" if limit.expired() else error
@@ -524,10 +536,18 @@ class Runner:
                 del self._collecting[run.slot]
         for line in lines:
             note(line)
+        if task.spec.outputs:
+            await asyncio.to_thread(keeping.keep_files, box.path, keeping.task_of(run, index))
 
     async def read_items(self, pattern: str, file: str) -> list[str]:
         """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
-        return await self._guardian.run_helper("read_items", pattern, file)
+        box, may_run = self._boxes.take("items"), True
+        try:
+            items = await self._guardian.run_helper(box, "read_items", pattern, file)
+            may_run = False
+            return items
+        finally:
+            self._boxes.release(box, may_run=may_run)
 
     async def _member_ended(self, slot: int, member: CommandSlot, message: Message) -> None:
         ended = now()
@@ -538,11 +558,16 @@ class Runner:
         del self._commands[slot]
         error, exit_code = self._outcome(message)
         last = member.end or member_protocol.End(error=error or "the process exited without reporting a result")
+        try:
+            keeping.keep_result(member.box.path, keeping.task_of(member.run, member.run.start), last.result)
+        except OSError as problem:
+            last = member_protocol.End(error=str(problem))
         error = member.run.assignment.mask().text(last.error)[:ERROR_CHARS_MAX] or (
             "stopped" if last.result is None else ""
         )
         if member.end is None:
             member.note(f"tiflow: {last.error}")
+            self._mark_shared(member.run)
         member.close()
         line = member.last_line.text() if member.end is None and exit_code > 0 else ""
         if error:

@@ -7,7 +7,11 @@ import json
 import mmap
 import os
 
-from tiflow.exec import worker
+import msgspec
+from msgspec import Struct
+
+from tiflow.exec import keeping, layout, worker
+from tiflow.exec.actions import Run
 from tiflow.exec.outbox import Report
 from tiflow.exec.verdicts import describe_end
 from tiflow.spec.model import ERROR_CHARS_MAX
@@ -25,24 +29,48 @@ def commands(fd: int) -> list[Report]:
     return found
 
 
-def reports(memory_fd: int) -> list[Report]:
+class _Batch(Struct, array_like=True):
+    placement: int
+    start: int
+    stop: int
+    job_uid: int
+    group: str
+    attempt: int
+    has_outputs: bool
+
+
+def record(run: Run) -> bytes:
+    """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
+    task = run.assignment
+    batch = _Batch(
+        task.placement, run.start, run.stop, task.job_uid, task.group, task.attempt, bool(task.spec.outputs)
+    )
+    return msgspec.json.encode(batch) + b"\n"
+
+
+def reports(memory_fd: int, box: str) -> list[Report]:
     """Return the reports of a worker process's last batch, one per task, because some may have been sent already."""
     with mmap.mmap(memory_fd, worker.SHARED_BYTES, prot=mmap.PROT_READ) as memory:
         words = memoryview(memory)[: worker.ENDS_AT].cast("Q")
-        placement, index, filled = words[worker.PLACEMENT], words[worker.START], words[worker.FILLED]
+        placement, start, filled = words[worker.PLACEMENT], words[worker.START], words[worker.FILLED]
         words.release()
-        found: list[Report] = []
         try:
-            ends = worker.ends(memory, 0, filled, most=worker.SHARED_BYTES)
-        except worker.Damaged:
-            return found
-        for at, end in enumerate(ends, start=index):
-            if end.result is not None:
-                report = Report(placement, at, at + 1, "succeeded", [end.result])
-            elif end.stopped:
-                continue  # only the agent knew the reason
-            else:
-                report = Report(placement, at, at + 1, "failed", error=end.error, final=end.final)
-            report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
-            found.append(report)
-        return found
+            with open(layout.batch_path(box), "rb") as file:
+                batch = msgspec.json.decode(file.readline(), type=_Batch)
+            ends = worker.ends(memory, 0, filled, most=batch.stop - batch.start)
+        except (OSError, ValueError, worker.Damaged):
+            return []
+    if (placement, start) != (batch.placement, batch.start):  # or the copy could not be written
+        return []
+    first = keeping.Task(batch.job_uid, batch.group, start, batch.attempt)
+    found = []
+    for at, end in enumerate(keeping.keep_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
+        if end.result is not None:
+            report = Report(placement, at, at + 1, "succeeded", [end.result])
+        elif end.stopped:
+            continue  # only the agent knew the reason
+        else:
+            report = Report(placement, at, at + 1, "failed", error=end.error, final=end.final)
+        report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
+        found.append(report)
+    return found

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow import shared_store
 from tiflow.config.executor import ExecutorConfig
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
-from tiflow.exec import layout, logs, outputs, task_user
+from tiflow.exec import layout, logs, outputs
 from tiflow.exec.attempts import AttemptStore
 from tiflow.exec.members import Members
 from tiflow.exec.recent_output import RecentOutput
@@ -140,8 +140,8 @@ class Server(ExecutorServicer):  # type: ignore[misc]
 
     async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
         found = outputs.kept(self._data_dir, request.job_uid)
-        take = task_user.file_access()(lambda: list(islice(found, FILES_PER_MESSAGE)))
-        while files := await asyncio.get_running_loop().run_in_executor(self._lister, take):
+        loop = asyncio.get_running_loop()
+        while files := await loop.run_in_executor(self._lister, lambda: list(islice(found, FILES_PER_MESSAGE))):
             yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
 
     async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:

@@ -1,31 +1,27 @@
-"""Runs tasks as another user than their executor (`sandbox.user`), so that they cannot read its key.
+"""Runs tasks as another user than their executor (`sandbox.user`), or with a uid of their own and its groups.
 
-Each child of the guardian becomes this user before it runs code of a task. The user owns the directories that tasks
-write. The agent accesses these, and all paths that a job names, with the permissions of this user (`file_access`).
-Otherwise a symbolic link could make it read or remove its own files for a task.
+Each child of the guardian takes its uid before it runs code of a task, and owns only its box. Where the agent follows
+paths that a running task controls, it does so with the permissions of that task (`file_access`). Otherwise a symbolic
+link could make it read or remove its own files.
 
 Standard library only: the guardian imports this.
 """
 
 import contextlib
-import ctypes
+import errno
+import math
 import os
 import pwd
 import stat
-import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from tiflow.exec import procs
+from tiflow.exec.sandbox import linux
 
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
-_CAPABILITY_VERSION = 0x20080522
-_PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 4, 38
-_DEPTH_MAX = 100  #: deeper files keep their owner
-_OF_TASKS = ("work", "results", "files")  #: see `layout`
-_OF_EXECUTOR = ("logs", "journal", "lock", "executor.json", "histories.json")
-
-_libc = ctypes.CDLL(None, use_errno=True)
+_PR_SET_DUMPABLE = 4
+_OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json")  #: see `layout`
 
 
 class Unusable(Exception):
@@ -51,77 +47,98 @@ class TaskUser(NamedTuple):
     def variables(self) -> dict[str, str]:
         return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name}
 
-    def become(self) -> None:
-        """Make a child of the guardian a process of this user, permanently and without capabilities. Its stdout and
-        stderr must be its own pipes already. Raises OSError."""
-        guardian = os.getppid()
+    def become(self, uid: int) -> None:
+        """Give a child of the guardian this uid and the group of this user, permanently and without capabilities.
+        Its stdout and stderr must be its own pipes already. Raises OSError."""
+        parent = os.getppid()
         for fd in (1, 2):
-            os.fchown(fd, self.uid, self.gid)  # programs open /dev/stdout
+            os.fchown(fd, uid, self.gid)  # programs open /dev/stdout
+        if uid != self.uid:
+            os.umask(0o002)  # later tasks have other uids, and must be able to continue with its files
         os.setresgid(self.gid, self.gid, self.gid)
-        os.setresuid(self.uid, self.uid, self.uid)
-        # the kernel drops capabilities automatically only if the previous user was root
-        header = struct.pack("Ii", _CAPABILITY_VERSION, 0)
-        if _libc.capset(header, bytes(24)) or _libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
-            raise OSError(ctypes.get_errno(), "capabilities cannot be dropped")
+        os.setresuid(uid, uid, uid)
+        linux.keep_capabilities(0)  # the kernel drops them by itself only if the previous user was root
+        linux.forbid_new_privileges()
         # a change of the user resets both of these; the first gives access to /proc/self
-        _libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
-        procs.die_with_parent(guardian)
+        linux.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
+        procs.die_with_parent(parent)
 
 
 _user: TaskUser | None = None  #: set in the agent only; global, like the credentials of a process
 
 
-def set_up(name: str, data_dir: str, private: dict[str, str]) -> TaskUser:
-    """Prepare the agent and its data directory for tasks of this user. `private`: files that it must not be able to
-    read, by their settings. Raises Unusable, OSError."""
+def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> TaskUser:
+    """Prepare the agent and its data directory for tasks of this user. `uids`: those of the tasks, if they have their
+    own. `private`: files that they must not be able to read, by their settings. Raises Unusable, OSError."""
     global _user
     user = TaskUser.named(name)
     if user.uid in (0, os.geteuid()):
         raise Unusable("must be neither root nor the user of the executor; create a user for tasks")
-    effective = int(procs.read("/proc/self/status").partition(b"CapEff:")[2].split()[0], 16)
-    if missing := [capability for capability, bit in _CAPABILITIES.items() if not effective >> bit & 1]:
+    if missing := missing_capabilities():
         raise Unusable(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
+    if uids:
+        _check_uids(uids, user)
     os.initgroups(name, user.gid)  # children and `file_access` keep the supplementary groups of this process
     _user = user
-    _divide(data_dir, user)
-    try:
-        restore_modes(data_dir)
-    except PermissionError:
-        raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory") from None
+    _divide(data_dir)
+    with file_access():
+        if not os.path.isdir(f"{os.path.abspath(data_dir)}/."):
+            raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory")
     for key, path in private.items():
         if path and can_read(path):
             raise Unusable(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
     return user
 
 
+def is_set_up() -> bool:
+    return _user is not None
+
+
+def missing_capabilities() -> list[str]:
+    effective = linux.capabilities()
+    return [capability for capability, bit in _CAPABILITIES.items() if not effective >> bit & 1]
+
+
+def _check_uids(uids: range, user: TaskUser) -> None:
+    if os.getegid() in os.getgrouplist(user.name, user.gid):
+        raise Unusable(
+            "is in the group of the executor, so tasks could read each other's files; remove it from there"
+        )
+    taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids] + ["this executor"] * (os.geteuid() in uids)
+    if taken:
+        raise Unusable(f"task-uids has the uid of {taken[0]}; choose an unused range")
+    mapped = [[*map(int, line.split())] for line in procs.read("/proc/self/uid_map").splitlines()]
+    if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
+        raise Unusable("task-uids has uids that this container lacks; choose a range in /proc/self/uid_map")
+
+
 @contextlib.contextmanager
-def file_access() -> Iterator[None]:
-    """Access files with the permissions of tasks. This affects the calling thread, so the block must not await."""
+def file_access(uid: int | None = None) -> Iterator[None]:
+    """Access files with the permissions of the tasks with this uid; None: of their user. This affects the calling
+    thread, so the block must not await."""
     if _user is None:
         yield
         return
-    gid, uid = _libc.setfsgid(_user.gid), _libc.setfsuid(_user.uid)
+    own_gid, own_uid = linux.libc.setfsgid(_user.gid), linux.libc.setfsuid(_user.uid if uid is None else uid)
     try:
         yield
     finally:
-        _libc.setfsuid(uid)
-        _libc.setfsgid(gid)
+        linux.libc.setfsuid(own_uid)
+        linux.libc.setfsgid(own_gid)
 
 
-def restore_modes(data_dir: str) -> None:
-    """Reset the modes of the directories of tasks. A task can change them, which would make all others fail. Raises
-    OSError."""
-    with file_access():
-        for part in _OF_TASKS if _user is not None else ():
-            path = os.path.abspath(f"{data_dir}/{part}")
-            if stat.S_IMODE(os.stat(path).st_mode) != 0o700:
-                os.chmod(path, 0o700)
-
-
-def give(fd: int) -> None:
-    """Make the user of tasks the owner of an open file. Raises OSError."""
+def make_shared_dir(path: str, uid: int) -> None:
+    """Make a directory for the tasks with this uid, which the agent can use, too. Raises OSError."""
+    os.mkdir(path, 0o700)
     if _user is not None:
-        os.fchown(fd, _user.uid, _user.gid)
+        os.chmod(path, 0o770)
+        os.chown(path, uid, os.getegid())
+
+
+def give(fd: int, uid: int) -> None:
+    """Make tasks the owner of an open file. Raises OSError."""
+    if _user is not None:
+        os.fchown(fd, uid, _user.gid)
 
 
 @file_access()
@@ -133,34 +150,38 @@ def can_read(path: str) -> bool:
     return True
 
 
-def _divide(data_dir: str, user: TaskUser) -> None:
-    """Make each part of the data directory private to its owner. Others can only pass through the directory."""
-    own = os.geteuid(), os.getegid()
+def take(top: str, entries_max: float = math.inf) -> None:
+    """Make a tree of tasks private to the agent, which must own its parent. A directory is taken before it is listed,
+    so that a running task cannot change it meanwhile. Raises OSError."""
+    pending, own = [top], os.geteuid()
+    while pending:
+        status = os.lstat(path := pending.pop())
+        if stat.S_ISDIR(status.st_mode):
+            os.lchown(path, own, -1)
+            os.chmod(path, 0o700)
+            with os.scandir(path) as entries:
+                for entry in entries:
+                    if (entries_max := entries_max - 1) < 0:
+                        raise OSError(errno.E2BIG, "there are too many")
+                    pending.append(entry.path)
+        elif stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+            os.lchown(path, own, -1)
+            os.chmod(path, status.st_mode & 0o700 | 0o400)
+        elif status.st_uid == own:  # a hard link to one of its files
+            os.unlink(path)
+
+
+def _divide(data_dir: str) -> None:
+    """Make each part of the data directory private. Tasks can only pass through it, to their boxes."""
     os.makedirs(data_dir, 0o700, exist_ok=True)
     if os.path.realpath(data_dir) in ("/", "/tmp", "/var/tmp"):
         raise Unusable(f"data-dir = {data_dir} is shared with other programs; use a directory below it")
-    os.chown(data_dir, *own)
+    os.chown(data_dir, os.geteuid(), os.getegid())
     os.chmod(data_dir, 0o711)
-    for names, owner in ((_OF_TASKS, (user.uid, user.gid)), (_OF_EXECUTOR, own)):
-        for name in names:
-            path = f"{data_dir}/{name}"
-            if name in _OF_TASKS:
-                os.makedirs(path, 0o700, exist_ok=True)
-            with contextlib.suppress(FileNotFoundError):
-                status = os.lstat(path)
-                if status.st_uid != owner[0] or (owner == own and status.st_mode & 0o077):
-                    _give(path, *owner, _DEPTH_MAX)
-
-
-def _give(path: str, uid: int, gid: int, depth: int) -> None:
-    """Make a tree private to a user. Links are skipped: an earlier task may have pointed them at any file."""
-    status = os.lstat(path)
-    is_directory = stat.S_ISDIR(status.st_mode)
-    if not is_directory and not (stat.S_ISREG(status.st_mode) and status.st_nlink == 1):
-        return
-    os.lchown(path, os.geteuid(), -1)  # only the owner can change the mode and list the directory
-    os.chmod(path, 0o700 if is_directory else status.st_mode & 0o700)
-    for name in os.listdir(path) if is_directory and depth else ():
-        with contextlib.suppress(OSError):  # for example a path that is too long
-            _give(f"{path}/{name}", uid, gid, depth - 1)
-    os.lchown(path, uid, gid)
+    for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):
+        with contextlib.suppress(OSError):  # missing, or with a path that is too long
+            status = os.lstat(path)
+            if status.st_uid != os.geteuid():  # tasks of earlier releases owned their results and files
+                take(path)
+            elif status.st_mode & 0o077:
+                os.chmod(path, status.st_mode & 0o700)

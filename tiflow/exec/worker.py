@@ -53,7 +53,7 @@ DONE = 3  #: number of the last completed batch
 SKIP = 4  #: set by the agent: batches up to this number start no further tasks
 STOP = 5  #: set by the agent before SIGTERM: the running task of batches up to this number must stop
 RECYCLE = 6  #: set by the worker before DONE: the process must be replaced
-PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED, for `salvage`
+PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvage` checks it
 START = 8  #: first task of the batch; set like PLACEMENT
 #: 9 to 11 are in streams.py
 WORDS = 16
@@ -69,7 +69,6 @@ class Settings(Struct, frozen=True):
     """Settings of a worker process."""
 
     data_dir: str
-    work_dir: str  #: own directory of the process, which is empty when a task starts
     log_bytes_max: int
     result_bytes_max: int
     env: dict[str, str] = {}
@@ -77,15 +76,18 @@ class Settings(Struct, frozen=True):
     tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
     growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
     results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
-    cgroup: str = ""  #: cgroup that the process may create to limit its memory; set by the guardian
+    # set by the guardian
+    box: str = ""
+    work_dir: str = ""  #: own directory of the process, which is empty when a task starts
+    cgroup: str = ""  #: cgroup that the process may create to limit its memory
+    lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
 
-    def of(self, token: str, cgroups: str = "") -> "Settings":
-        """Return the settings of a single process. `cgroups`: where it may create a cgroup; "": nowhere."""
-        return replace(self, work_dir=f"{self.work_dir}/{token}", cgroup=f"{cgroups}/{token}" if cgroups else "")
+    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...]) -> "Settings":
+        """Return the settings of a single process."""
+        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
 
-    @property
-    def keeper(self) -> Keeper:
-        return Keeper(self.data_dir, self.result_bytes_max, self.results_url)
+    def keeper(self, box: str) -> Keeper:
+        return Keeper(box, self.result_bytes_max, self.results_url)
 
 
 class End(Struct, array_like=True, frozen=True):
@@ -182,7 +184,7 @@ class Worker:
         self._fd = fd  #: socket to the agent; -1 in children of tasks
         self._memory = memory
         self._words = memoryview(memory)[:ENDS_AT].cast("Q")
-        self._keeper = settings.keeper
+        self._keeper = settings.keeper(settings.box)
         self._functions = Functions()
         self._streams = Streams(self._words)
         self._files = unfinished.Files()
@@ -290,8 +292,8 @@ class Worker:
             self._words[STARTED_NS] = boot_ns()
             self._words[POSITION] = batch.number << 32 | batch.start
             self._work_dir = WorkDirectory(self._settings.work_dir, batch.spec.directory)
-            if batch.spec.limits != _UNLIMITED:
-                apply_limits(batch.spec.limits, self._settings.cgroup)
+            if batch.spec.limits != _UNLIMITED or self._settings.lent:
+                apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
             self._files.watch()
         self._meter.begin()
         for name, value in batch.variables.items():
@@ -300,11 +302,9 @@ class Worker:
 
     def _collect_files(self, work_dir: WorkDirectory, batch: Batch, index: int, end: End) -> End:
         """Store the output files of a task."""
-        task = (batch.job_uid, batch.spec.name, index, batch.attempt)
+        kept = layout.new_files(self._settings.box, index, batch.attempt)
         try:
-            for line in outputs.collect(
-                work_dir.path, batch.spec.outputs, layout.files_path(self._settings.data_dir, *task)
-            ):
+            for line in outputs.collect(work_dir.path, batch.spec.outputs, kept):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
             return self._fail(end, f"the executor cannot store the files of this task: {error}")

@@ -7,8 +7,8 @@ import time
 
 from msgspec.structs import asdict
 
-from tiflow.exec import procs, task_user
-from tiflow.exec.cgroups import Cgroups, limit_memory
+from tiflow.exec import procs
+from tiflow.exec.cgroups import Cgroups, limit_lent
 from tiflow.exec.trees import make_work_dir, make_writable, remove_tree
 from tiflow.spec.model import Limits
 
@@ -21,15 +21,11 @@ def resident_bytes() -> int:
     return int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
 
 
-def apply_limits(limits: Limits, cgroup: str) -> None:
+def apply_limits(limits: Limits, cgroup: str, lent: tuple[int, ...]) -> None:
     """Limit this process and its future children permanently. `cgroup`: path of a cgroup to create for the memory
-    limit; "": the limit applies to each process."""
-    bounded = False
-    if limits.memory_bytes and os.path.isdir(cgroup):  # see `Cgroups.delegate`
-        with contextlib.suppress(OSError):
-            limit_memory(cgroup, limits.memory_bytes)
-            bounded = True
-    elif limits.memory_bytes and cgroup:
+    limit. `lent`: instead, see `Cgroups.lend`. Without both, the limit applies to each process."""
+    bounded = limit_lent(lent, limits.memory_bytes)
+    if limits.memory_bytes and cgroup:
         directory, token = os.path.split(cgroup)
         bounded = Cgroups(directory, memory=True).enter(token, limits.memory_bytes)
     procs.limit(asdict(limits), memory=not bounded)
@@ -86,7 +82,6 @@ class WorkDirectory:
         os.fchdir(self._fd)
 
 
-@task_user.file_access()
 def remove(path: str) -> None:
     """Remove a file or a directory tree, as far as possible."""
     make_writable(os.path.dirname(path))

@@ -13,20 +13,21 @@ import mmap
 import os
 import select
 import socket
+from collections import deque
 from collections.abc import Callable, Collection
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeAlias
 
 import structlog
 from msgspec import msgpack, to_builtins
 
-from tiflow.exec import functions, logs, procs, streams, worker
+from tiflow.exec import functions, keeping, layout, logs, procs, salvage, streams, worker
 from tiflow.exec.actions import Assignment, Run
-from tiflow.exec.command_slot import discard
+from tiflow.exec.boxes import Boxes
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.last_line import LastLine
 from tiflow.exec.mask import Mask
 from tiflow.exec.recent_output import RecentOutput
-from tiflow.exec.task_tokens import TaskTokens, TokenFile
 from tiflow.exec.worker import Settings
 from tiflow.files import memory_file
 from tiflow.spec.model import Call, Limits, Python
@@ -42,6 +43,7 @@ IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader
 #: job uid, sys.path, limits, directory, secrets: only tasks with the same key share a worker process
 Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str]]
 
+KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
 _encode = msgpack.Encoder().encode
 
 log = structlog.get_logger()
@@ -55,14 +57,15 @@ class WorkerProcess:
         token: str,
         settings: Settings,
         recent: RecentOutput,
-        token_file: TokenFile,
+        boxes: Boxes,
         on_ends: Callable[["WorkerProcess"], None],
     ) -> None:
-        self._token_file = token_file
+        self.box, self._boxes = boxes.take(token), boxes
+        self._batch_fd = -1  #: see `salvage.record`
+        self._keeping: deque[Future[list[worker.End]]] = deque()  #: Ends whose output files are being moved
         self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
         self.token = token
         self._recent = recent
-        self.work_dir = settings.work_dir
         self.key: Key | None = None  #: the tasks that it serves; None: it is clean
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
@@ -113,12 +116,16 @@ class WorkerProcess:
         assignment = run.assignment
         self.job_id = assignment.job_id
         self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
-        self._token_file.write(run)
+        self.box.write_token(run)
         if assignment.secrets and not self._masks:
             self._masks = {stream: assignment.mask() for stream in streams.NAMES}
         self._words[worker.FILLED] = 0
         self._words[worker.PLACEMENT] = assignment.placement
         self._words[worker.START] = run.start
+        with contextlib.suppress(OSError):  # a full disk
+            if self._batch_fd < 0:
+                self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)
+            os.pwrite(self._batch_fd, salvage.record(run), 0)
         body = _encode(
             functions.Batch(
                 run.number,
@@ -128,7 +135,7 @@ class WorkerProcess:
                 run.stop,
                 assignment.attempt,
                 run.items,
-                variables | assignment.secrets | {"TIFLOW_TOKEN_FILE": self._token_file.path},
+                variables | self.box.variables | assignment.secrets,
                 assignment.traceparents,
             )
         )
@@ -177,8 +184,30 @@ class WorkerProcess:
             return None
         return position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
 
-    def ends(self) -> list[worker.End]:
-        """Return the new Ends. Raises worker.Damaged once, if the shared memory is invalid."""
+    @property
+    def is_keeping(self) -> bool:
+        """Whether `ends` holds back tasks whose output files are not durable yet."""
+        return bool(self._keeping)
+
+    async def wait_until_kept(self) -> None:
+        await asyncio.wait([asyncio.wrap_future(one) for one in self._keeping])
+
+    def ends(self, *, blocks: bool = False) -> list[worker.End]:
+        """Return the new Ends, after what their tasks have made was moved out of the box. `blocks`: whether to wait
+        for that. Raises worker.Damaged once, if the shared memory is invalid."""
+        assert self.run is not None
+        first, ends = keeping.task_of(self.run, self.run.start + self._ends), self._read_ends()
+        if not self.run.assignment.spec.outputs:
+            return keeping.keep_ends(self.box.path, first, ends, has_outputs=False)
+        if ends:
+            self._keeping.append(KEEPER.submit(keeping.keep_ends, self.box.path, first, ends, has_outputs=True))
+            asyncio.wrap_future(self._keeping[-1]).add_done_callback(lambda _: self._on_ends(self))
+        kept: list[worker.End] = []
+        while self._keeping and (blocks or self._keeping[0].done()):
+            kept += self._keeping.popleft().result()
+        return kept
+
+    def _read_ends(self) -> list[worker.End]:
         assert self.run is not None
         if self._damaged:
             return []
@@ -269,7 +298,7 @@ class WorkerProcess:
             while left > 0 and (size := self._copy(number)):
                 left -= size
 
-    def close(self) -> None:
+    def close(self, *, may_run: bool = False) -> None:
         loop = asyncio.get_running_loop()
         self._read_pipes()
         for fd in self._pipes:
@@ -280,7 +309,9 @@ class WorkerProcess:
         if self._sending is not None:
             self._sending.cancel()
         self.sock.close()
-        self._token_file.close()
+        if self._batch_fd >= 0:
+            os.close(self._batch_fd)
+        self._boxes.release(self.box, may_run=may_run)
         self._words.release()
         self._memory.close()
 
@@ -306,16 +337,16 @@ class Workers:
         guardian: GuardianClient,
         settings: Settings,
         recent: RecentOutput,
-        tokens: TaskTokens,
+        boxes: Boxes,
         slots: int,
         on_ends: Callable[[int], None],
         on_done: Callable[[str], None],
     ) -> None:
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._guardian = guardian
-        self._tokens = tokens
+        self._boxes = boxes
         self._recent = recent
-        self._settings = settings  #: work_dir is the parent of the processes' directories
+        self._settings = settings
         self._slots = slots
         self._on_ends = on_ends
         self._on_done = on_done
@@ -337,6 +368,8 @@ class Workers:
         if found is not None:
             self._idle.remove(found)
         else:
+            while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
+                self._end(self._clean.pop(0))
             found = self._clean.pop(0) if self._clean else self._fork()
             found.key = key
             self._count_job(key[0])
@@ -371,10 +404,8 @@ class Workers:
     def _fork(self) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
-        process = WorkerProcess(
-            token, self._settings.of(token), self._recent, self._tokens.new_file(), self._on_notification
-        )
-        self._guardian.start_worker(token, process.child_fds)
+        process = WorkerProcess(token, self._settings, self._recent, self._boxes, self._on_notification)
+        self._guardian.start_worker(token, process.box, process.child_fds)
         process.close_child_fds()
         return process
 
@@ -451,7 +482,6 @@ class Workers:
             self._release(token)
             process = self._ending.pop(token)
             process.close()
-            discard(process.work_dir)
             return None
         processes = (*self.busy.values(), *self._idle, *self._clean)
         found = next((process for process in processes if process.token == token), None)
@@ -460,7 +490,6 @@ class Workers:
         self._on_done(token)
         if found.run is not None:
             return self.busy.pop(found.run.slot)
-        discard(found.work_dir)
         (self._clean if found.key is None else self._idle).remove(found)
         found.close()
         return None
@@ -468,8 +497,7 @@ class Workers:
     def forget(self) -> None:
         """Drop all processes, after they were killed."""
         for process in (*self.busy.values(), *self._idle, *self._clean, *self._ending.values()):
-            process.close()
-            discard(process.work_dir)
+            process.close(may_run=True)
         for timer in (self._refilling, self._sweeping, *self._kill_timers.values()):
             if timer is not None:
                 timer.cancel()

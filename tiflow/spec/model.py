@@ -123,7 +123,7 @@ def advertised(type: str) -> Selector:
 
 def is_automatic(label: str) -> bool:
     """Whether executors set a label by themselves."""
-    return label in ("python", "sandbox") or label.startswith(TYPE_LABEL)
+    return label in ("python", "sandbox", "sandbox.kernel") or label.startswith(TYPE_LABEL)
 
 
 class ExecutorGroup(NamedTuple):

@@ -1,0 +1,115 @@
+"""Applies the policy in the children of the guardian.
+
+To build the mounts or the rules of a box takes longer than a short command, and may hang on a file system. So a child
+builds them. If the box was used before, the child sends their descriptors to the guardian, whose next children in
+this box only have to enter them.
+"""
+
+import os
+import socket
+import time
+from collections.abc import Collection
+from contextlib import suppress
+
+from tiflow.exec import layout
+from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.sandbox import landlock, linux, namespaces, seccomp
+from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.task_user import TaskUser
+
+BUILT_S_MAX = 5.0  #: time after which a box is built again, because hidden paths and their neighbors may have changed
+BUILT_MAX = 64
+_PATH_BYTES_MAX = 4_096
+
+
+class Sandbox:
+    def __init__(self, policy: Policy, user: TaskUser | None = None, executor: Collection[int] = ()) -> None:
+        """Restrict the guardian itself with what all its children inherit. `executor`: the pids of its processes.
+        Raises OSError."""
+        self._policy, self._user = policy, user
+        self._built: dict[str, tuple[float, list[int]]] = {}  #: by path of the box: time, descriptors; oldest first
+        self._receiver, self._sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._is_per_box = policy.mounts or bool(policy.hidden)
+        self._rules = -1  #: of Landlock, if all boxes have the same
+        if policy.landlock and (policy.mounts or not policy.hidden):
+            self._rules = landlock.ruleset(policy.landlock)
+        capabilities = linux.capabilities()
+        self._drops_capabilities = policy.level != "off" and (policy.in_user_namespace or bool(capabilities))
+        self._capabilities = capabilities & ~linux.ESCAPING if os.geteuid() == 0 else 0
+        if policy.level != "off":
+            linux.forbid_new_privileges()
+        if policy.seccomp:
+            seccomp.refuse(seccomp.DANGEROUS, executor if "signals" in policy.missing else ())
+
+    @property
+    def changes_user(self) -> bool:
+        return self._user is not None
+
+    def prepare(self, box: Message) -> None:
+        """In the guardian, before a child is started in a box: take what earlier children have built."""
+        if self._is_per_box and box["is_reused"] and box["path"] not in self._built:
+            with suppress(BlockingIOError):
+                while True:
+                    path, fds, _, _ = socket.recv_fds(self._receiver, _PATH_BYTES_MAX, 2)
+                    for fd in fds:
+                        os.set_inheritable(fd, False)
+                    self._forget(os.fsdecode(path))
+                    self._built[os.fsdecode(path)] = time.monotonic(), fds
+
+    def expire(self) -> None:
+        """In the guardian, from time to time."""
+        for path, (since_s, _) in list(self._built.items()):
+            if len(self._built) > BUILT_MAX or time.monotonic() - since_s > BUILT_S_MAX:
+                self._forget(path)
+
+    def enter(self, box: Message) -> None:
+        """Restrict a child for good. Its stdout and stderr must be its own already. Raises OSError."""
+        policy, rules = self._policy, self._rules
+        if self._is_per_box:
+            if built := self._built.get(box["path"]):
+                fds = built[1]
+                if policy.mounts:
+                    namespaces.join(fds)
+            else:
+                fds = self._build(box)
+            rules = rules if policy.mounts else fds[0]
+        if policy.pids:
+            namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
+        if self._user is not None:
+            self._user.become(box["uid"])
+        elif self._drops_capabilities:
+            linux.keep_capabilities(self._capabilities)
+        if policy.landlock:
+            landlock.restrict(rules)
+        elif policy.seccomp:
+            seccomp.refuse(seccomp.MOUNTING)
+
+    def close(self) -> None:
+        """Close all descriptors, in a child that has entered its box and executes no program."""
+        for path in list(self._built):
+            self._forget(path)
+        self._receiver.close()
+        self._sender.close()
+        if self._rules >= 0:
+            os.close(self._rules)
+
+    def _build(self, box: Message) -> list[int]:
+        policy, path = self._policy, box["path"]
+        public = layout.public_dir(layout.data_dir_of(path))
+        if policy.mounts:
+            namespaces.create(with_user=policy.in_user_namespace)
+            shown = {path: path} | ({"/tmp": layout.tmp_dir(path)} if policy.has_tmp else {})
+            namespaces.hide(policy.hidden, shown, public)
+            os.chdir("/")  # the old directory may be below a cover
+            fds = namespaces.descriptors(with_user=policy.in_user_namespace)
+        else:
+            fds = [landlock.ruleset(policy.landlock, policy.hidden, path, public)]
+        self._built[path] = 0.0, fds
+        if box["is_reused"]:
+            with suppress(OSError):  # then the next child builds it again
+                socket.send_fds(self._sender, [os.fsencode(path)], fds)
+        return fds
+
+    def _forget(self, path: str) -> None:
+        for fd in self._built.pop(path, (0.0, ()))[1]:
+            os.close(fd)

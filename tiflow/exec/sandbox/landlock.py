@@ -1,0 +1,67 @@
+"""Landlock (Linux 5.13; see landlock(7)). A restricted process cannot mount, and cannot read the memory, the
+environment or the open files of a process outside of its own domain. Functions raise OSError."""
+
+import os
+import struct
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import PurePosixPath
+
+from tiflow.exec.sandbox.linux import checked, syscall
+
+ABI_MIN = 2  #: Linux 5.19. Before it, no file could be moved to another directory
+ABI_TRUNCATE, ABI_SIGNALS = 3, 6  #: Linux 6.2 and 6.12
+
+_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446  #: on all architectures
+_PATH_BENEATH, _SCOPE_SIGNAL = 1, 1 << 1
+_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR, _MAKE_BLOCK, _REFER, _TRUNCATE = (
+    1 << bit for bit in (0, 1, 2, 3, 11, 13, 14)
+)
+_OF_FILES = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE
+
+
+def abi() -> int:
+    """Return the version of Landlock; 0 if the kernel has none."""
+    return max(0, int(syscall(_CREATE_RULESET, None, 0, 1)))
+
+
+def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: str = "") -> int:
+    """Return the descriptor of rules that allow all files but the `hidden` ones. Below these, the directory `own` is
+    allowed, and `public` for reading.
+
+    Landlock can only allow. So the rules allow all that lies beside the way to a hidden path, and nothing new can be
+    made directly in its parents. These can be listed, as can hidden directories whose mode permits it."""
+    everything = (_TRUNCATE << (version >= ABI_TRUNCATE)) - 1
+    handled = everything & ~_READ_DIR if hidden else _REFER | _MAKE_BLOCK  # without any, mounts would be allowed
+    attributes = struct.pack("QQQ", handled, 0, _SCOPE_SIGNAL * (version >= ABI_SIGNALS))
+    rules = checked(syscall(_CREATE_RULESET, attributes, len(attributes), 0), "Landlock")
+    for path in (*_beside(hidden), own) if hidden else ("/",):
+        _allow(rules, path, handled)
+    if hidden:
+        _allow(rules, public, _READ_FILE)
+    return rules
+
+
+def restrict(rules: int) -> None:
+    """Put this process into a new domain, with its future children."""
+    checked(syscall(_RESTRICT_SELF, rules, 0), "Landlock")
+
+
+def _beside(hidden: Collection[str]) -> Iterator[str]:
+    parents = {str(parent) for path in hidden for parent in PurePosixPath(path).parents}
+    for parent in parents:
+        with suppress(FileNotFoundError, PermissionError), os.scandir(parent) as entries:
+            for entry in entries:
+                if not (entry.path in parents or entry.path in hidden or entry.is_symlink()):
+                    yield entry.path
+
+
+def _allow(rules: int, path: str, access: int) -> None:
+    try:
+        fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError:  # removed meanwhile, or out of reach anyway
+        return
+    # a file has fewer rights than a directory. `stat` could hang on the top of a network file system
+    if syscall(_ADD_RULE, rules, _PATH_BENEATH, struct.pack("=Qi", access, fd), 0) < 0:
+        syscall(_ADD_RULE, rules, _PATH_BENEATH, struct.pack("=Qi", access & _OF_FILES, fd), 0)
+    os.close(fd)

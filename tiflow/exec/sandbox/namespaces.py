@@ -1,0 +1,168 @@
+"""Namespaces (see namespaces(7)). Functions change the calling process, which must have a single thread, and raise
+OSError. (bubblewrap could only start programs, but a worker process is a fork of the guardian.)"""
+
+import fcntl
+import os
+import resource
+import signal
+import socket
+import struct
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Never
+
+from tiflow.exec import procs
+from tiflow.exec.sandbox.linux import checked, libc, setns, unshare
+
+_NEW_MOUNTS, _NEW_IPC, _NEW_USER, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
+_READ_ONLY, _NO_SUID, _NO_DEV, _NO_EXEC, _REMOUNT, _BIND, _RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19
+_SET_INTERFACE_FLAGS, _UP = 0x8914, 1
+_PID_STRIDE = 4_099
+_SSH_SETTINGS = "/etc/ssh/ssh_config.d"
+
+
+def create(*, with_user: bool) -> None:
+    """Get mounts of its own, which still follow those of the machine. `with_user`: in a user namespace, which needs
+    no privileges. In it, the files of all other users seem to belong to `nobody`."""
+    uid, gid = os.geteuid(), os.getegid()
+    checked(unshare(_NEW_MOUNTS | _NEW_USER * with_user), "unshare")
+    if with_user:
+        for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
+            _write(f"/proc/self/{name}", text)
+    _mount("", "/", "", _SLAVE | _RECURSIVE)
+    if with_user:
+        _copy_ssh_settings()
+
+
+def descriptors(*, with_user: bool) -> list[int]:
+    """Return descriptors of the namespaces of `create`, for `join`."""
+    return [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in ("user", "mnt")[not with_user :]]
+
+
+def join(fds: Collection[int]) -> None:
+    for fd in fds:
+        checked(setns(fd, 0), "setns")
+
+
+def hide(hidden: Collection[str], shown: Mapping[str, str], public: str) -> None:
+    """Cover the `hidden` paths. Then show each directory in `shown` at its key, and `public` read-only."""
+    sources = {}
+    for target, source in {**shown, public: public}.items():
+        with suppress(FileNotFoundError):  # the disk was full
+            sources[target] = os.open(source, os.O_PATH | os.O_DIRECTORY)
+    if "/tmp" in sources:  # first: it may contain the others
+        _bind(sources.pop("/tmp"), "/tmp")
+    covers = [path for path in hidden if os.path.isdir(path)]
+    for path in covers:
+        _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, "mode=0711,size=64k")
+    for path in filter(os.path.isfile, hidden):
+        _mount(os.devnull, path, "", _BIND)
+        _restrict(path, _NO_DEV | _READ_ONLY)  # even root cannot open it
+    umask = os.umask(0o066)
+    for target, fd in sources.items():
+        os.makedirs(target, exist_ok=True)
+        _bind(fd, target)
+    os.umask(umask)
+    for path in (*covers, public) if public in sources else covers:
+        _restrict(path, _READ_ONLY)
+
+
+def isolate(*, ipc: bool, network: bool) -> None:
+    """Continue in a child that sees only its own processes; with `ipc` and `network`, also only its own shared memory
+    and a loopback interface. The calling process stays outside, and ends like that child.
+
+    Another child is process 1 of the namespace, because that one ignores SIGTERM."""
+    checked(unshare(_NEW_MOUNTS | _NEW_PIDS | _NEW_IPC * ipc | _NEW_NETWORK * network), "unshare")
+    outer = os.getpid()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    ended, alive = os.pipe()
+    is_ready, ready = os.pipe()
+    if procs.fork_for_exec() == 0:
+        _be_first(outer, ended, ready)
+    os.close(ready)
+    os.read(is_ready, 1)
+    if child := os.fork():
+        _stand_in(child, alive)
+    for fd in (ended, alive, is_ready):
+        os.close(fd)
+    procs.die_with_parent(0)  # a parent outside of the namespace
+    procs.become_subreaper()
+    _mount("proc", "/proc", "proc", _NO_SUID | _NO_DEV | _NO_EXEC)
+    if ipc and os.path.isdir("/dev/shm"):
+        _mount("tmpfs", "/dev/shm", "tmpfs", _NO_SUID | _NO_DEV, "mode=1777")
+    if network:
+        with socket.socket() as any_socket:
+            fcntl.ioctl(any_socket, _SET_INTERFACE_FLAGS, struct.pack("16sH22x", b"lo", _UP))
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _be_first(outer: int, ended: int, ready: int) -> Never:
+    """Reap orphans until the task and the rest of its process group have ended. The kernel then kills all others."""
+    try:
+        with suppress(OSError):  # else all tasks would have the same pids, and share files such as /tmp/out.$$
+            most = int(procs.read("/proc/sys/kernel/pid_max"))
+            _write("/proc/sys/kernel/ns_last_pid", str(1_000 + outer * _PID_STRIDE % (most - 2_000)))
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        _close_all_but(ended)
+        os.read(ended, 1)
+        os.waitpid(0, 0)
+    finally:
+        os._exit(0)
+
+
+def _stand_in(child: int, alive: int) -> Never:
+    """Wait for the task, and end in the same way."""
+    _close_all_but(alive)
+    while not (dead := os.waitpid(child, os.WNOHANG))[0]:
+        # SIGTERM goes to this process group, which a program such as `timeout` leaves
+        if signal.sigwait({signal.SIGCHLD, signal.SIGTERM}) == signal.SIGTERM and os.getpgid(child) == child:
+            procs.kill_group(child, signal.SIGTERM)
+    if (code := os.waitstatus_to_exitcode(dead[1])) < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        with suppress(OSError):  # SIGKILL has no other handler
+            signal.signal(-code, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {-code})
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def _close_all_but(fd: int) -> None:
+    for other in map(int, os.listdir("/proc/self/fd")):
+        if other != fd:
+            with suppress(OSError):  # the descriptor of the listing
+                os.close(other)
+
+
+def _copy_ssh_settings() -> None:
+    """ssh, and so git and rsync, refuse to start if these files seem to belong to `nobody`."""
+    with suppress(OSError):
+        if files := {path: path.read_bytes() for path in Path(_SSH_SETTINGS).glob("*.conf")}:
+            _mount("tmpfs", _SSH_SETTINGS, "tmpfs", _NO_SUID | _NO_DEV, "mode=0755")
+            for path, data in files.items():
+                path.write_bytes(data)
+                path.chmod(0o444)
+            _restrict(_SSH_SETTINGS, _READ_ONLY)
+
+
+def _bind(fd: int, target: str) -> None:
+    _mount(f"/proc/self/fd/{fd}", target, "", _BIND)
+    os.close(fd)
+
+
+def _restrict(path: str, flags: int) -> None:
+    locked = os.statvfs(path).f_flag & (_READ_ONLY | _NO_SUID | _NO_DEV | _NO_EXEC)  # in a user namespace
+    _mount("", path, "", _REMOUNT | _BIND | locked | flags)
+
+
+def _mount(source: str, target: str, kind: str, flags: int, options: str = "") -> None:
+    arguments = (os.fsencode(source), os.fsencode(target), kind.encode() or None, flags, options.encode() or None)
+    checked(libc.mount(*arguments), f"mount {target}")
+
+
+def _write(path: str, text: str) -> None:
+    fd = os.open(path, os.O_WRONLY)
+    try:
+        os.write(fd, text.encode())
+    finally:
+        os.close(fd)

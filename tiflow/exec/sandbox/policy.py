@@ -1,0 +1,151 @@
+"""What the kernel offers, and which of it a level uses."""
+
+import os
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from tiflow.exec.sandbox import landlock, linux, namespaces, seccomp
+
+#: what each level adds to the one before it
+PROMISES = {
+    "off": (),
+    "basic": ("files", "processes", "signals", "calls"),
+    "user": ("uid", "tmp"),
+    "strict": ("namespaces",),
+}
+
+
+class Kernel(NamedTuple):
+    """What works for this process."""
+
+    landlock: int = 0  #: its version; 0: there is none
+    seccomp: bool = False
+    mounts: bool = False  #: a mount namespace
+    pids: bool = False  #: namespaces for pids and IPC, with their own /proc
+    network: bool = False  #: a network namespace
+    is_privileged: bool = False  #: whether namespaces need no user namespace
+
+    @property
+    def label(self) -> str:
+        named = [name for name in ("seccomp", "mounts", "pids", "network") if getattr(self, name)]
+        return ".".join([f"landlock-{self.landlock}"] * bool(self.landlock) + named) or "none"
+
+
+class Wish(NamedTuple):
+    """The settings, and the facts about the machine that they lead to. Paths are absolute and have no links."""
+
+    level: str
+    hidden: tuple[str, ...] = ()  #: paths that tasks must not use
+    settings: tuple[str, ...] = ()  #: paths without keys, which are hidden if that needs no further means
+    busy: tuple[str, ...] = ()  #: directories whose entries come and go, such as /tmp
+    needed: tuple[str, ...] = ()  #: directories without which no task works, such as that of Python
+    has_own_uids: bool = False
+    network: str = "host"
+
+
+class Policy(NamedTuple):
+    """How tasks are restricted. It is passed to the guardian as JSON."""
+
+    level: str = "off"
+    landlock: int = 0  #: version to use; 0: none
+    seccomp: bool = False
+    hidden: Collection[str] = ()  #: by mounts if there are any, else by Landlock
+    mounts: bool = False
+    in_user_namespace: bool = False
+    pids: bool = False
+    no_network: bool = False
+    missing: Collection[str] = ()  #: promises of the level that are not kept
+    exposed: Collection[str] = ()  #: paths that should be hidden
+
+    @property
+    def has_tmp(self) -> bool:
+        """Whether each process has a directory for temporary files; with `mounts`, at /tmp."""
+        return self.level in ("user", "strict")
+
+    @property
+    def label(self) -> str:
+        return "-without-".join(filter(None, (self.level, ".".join(self.missing))))
+
+
+def decide(wish: Wish, kernel: Kernel) -> Policy:
+    """Keep as many promises of the level as possible without breaking jobs, and with the cheapest means."""
+    if wish.level == "off":
+        return Policy()
+    version = kernel.landlock if kernel.landlock >= landlock.ABI_MIN else 0
+    possible = dict.fromkeys(
+        path for path in (*wish.hidden, *wish.settings) if not any(_contains(path, one) for one in wish.needed)
+    )
+    by_mounts = [path for path in possible if not any(one != path and _contains(one, path) for one in possible)]
+    # Landlock would allow no new file in the parents of a hidden path
+    by_landlock = [path for path in by_mounts if version and not any(_contains(one, path) for one in wish.busy)]
+    mounts_hide_more = _outside(wish.hidden, by_mounts) != _outside(wish.hidden, by_landlock)
+    has_signals = version >= landlock.ABI_SIGNALS or wish.has_own_uids
+    pids = kernel.pids and (wish.level == "strict" or not has_signals)
+    # a user namespace changes the owners that tasks see, so it is the second choice
+    mounts = kernel.mounts and (kernel.is_privileged or pids or wish.level != "basic" or mounts_hide_more)
+    hidden = by_mounts if mounts else by_landlock
+    exposed = _outside(wish.hidden, hidden)
+    no_network = wish.network == "none" and pids and kernel.network
+    kept = {
+        "files": not exposed or wish.has_own_uids,
+        "processes": bool(version) or pids or wish.has_own_uids,
+        "signals": has_signals or pids,
+        "calls": kernel.seccomp,
+        "uid": wish.has_own_uids,
+        "tmp": mounts,
+        "namespaces": pids,
+        "network": no_network,
+    }
+    levels = list(PROMISES)
+    promised = [one for level in levels[: levels.index(wish.level) + 1] for one in PROMISES[level]]
+    missing = [one for one in promised + ["network"] * (wish.network == "none") if not kept[one]]
+    in_user_namespace = mounts and not kernel.is_privileged
+    return Policy(
+        wish.level, version, kernel.seccomp, hidden, mounts, in_user_namespace, pids, no_network, missing, exposed
+    )
+
+
+def measure(*, changes_user: bool) -> Kernel:
+    """Try each means in a child. This process must have a single thread. `changes_user`: tasks get another uid."""
+    is_privileged = bool(linux.capabilities() >> linux.CAP_SYS_ADMIN & 1)
+
+    def with_mounts() -> None:
+        namespaces.create(with_user=not is_privileged)
+        namespaces.hide(["/etc"], {}, "")
+
+    def with_pids(*, network: bool) -> None:
+        with_mounts()
+        namespaces.isolate(ipc=True, network=network)
+
+    # in a user namespace there are no other uids, and root would lose its access to their files
+    may_try = is_privileged or not (changes_user or os.geteuid() == 0)
+    network = may_try and _works(lambda: with_pids(network=True))
+    pids = network or (may_try and _works(lambda: with_pids(network=False)))
+    mounts = pids or (may_try and _works(with_mounts))
+    version = landlock.abi()
+    if version >= landlock.ABI_MIN and not _works(lambda: landlock.restrict(landlock.ruleset(version))):
+        version = 0
+    return Kernel(version, _works(lambda: seccomp.refuse(seccomp.DANGEROUS)), mounts, pids, network, is_privileged)
+
+
+def _works(attempt: Callable[[], object]) -> bool:
+    if (child := os.fork()) == 0:
+        try:
+            with suppress(OSError):
+                os.setsid()
+                linux.forbid_new_privileges()
+                attempt()
+                os._exit(0)
+        finally:
+            os._exit(1)
+    return os.waitpid(child, 0)[1] == 0
+
+
+def _outside(paths: Collection[str], directories: Collection[str]) -> list[str]:
+    return [path for path in paths if not any(_contains(one, path) for one in directories)]
+
+
+def _contains(directory: str, path: str) -> bool:
+    return PurePosixPath(path).is_relative_to(directory)
