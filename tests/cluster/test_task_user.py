@@ -66,29 +66,33 @@ def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster
 
 def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
     client, top = cluster.client(), cluster.directory
-    links = (
-        f"cd {top}/e1; j=$TIFLOW_JOB_UID/g; mkdir -p results/$j files/$j; "
-        f"ln -s {top}/key results/$j/0.1; ln -s {top} files/$j/0.1"
-    )
-    job = client.run_command(["sh", "-ec", links], retries_max=0).wait(timeout_s=60)
-    assert job.state == "Finished"
+    job = client.run_command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries_max=0).wait(timeout_s=60)
+    assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
+    (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
+    (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
 
+    assert list(client.files(job.id)) == []
     with channel_of("master", client.executors()[0].address) as channel:
         executor = rpc.ExecutorStub(channel)
         for file in ("", "key"):
             with pytest.raises(grpc.RpcError, match="not found"):
-                list(executor.FetchResult(pb.FetchRequest(job_uid=job.uid, group="g", attempt=1, file=file)))
+                list(executor.FetchResult(pb.FetchRequest(job_uid=job.uid, group="main", attempt=1, file=file)))
         with pytest.raises(grpc.RpcError, match="Permission denied"):
             executor.ReadItems(pb.ReadItemsRequest(file=f"{top}/key"))
 
 
 def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluster):
-    parts = [cluster.data_dir("e1") / name for name in ("work", "results", "files")]
+    client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
+    script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
 
-    job = cluster.client().run_command(["chmod", "0", *map(str, parts)], retries_max=0).wait(timeout_s=60)
+    assert (
+        client.run_command(["sh", "-c", script, "sh", *parts], retries_max=0).wait(timeout_s=60).state == "Finished"
+    )
 
-    assert job.state == "Finished"
-    eventually(lambda: all(part.stat().st_mode & 0o777 == 0o700 for part in parts))
+    later = client.run_command(
+        ["sh", "-ec", "touch x $TMPDIR/x; seq 99999"], result="stdout", outputs=["x"], retries_max=0
+    )
+    assert later.wait(timeout_s=60).state == "Finished"
 
 
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
@@ -100,13 +104,14 @@ def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
     assert [len(result.value) for result in job.results()] == [2_000_000]
     assert [b"".join(client.read_file(file)) for file in client.files(job.id)] == [b"kept\n"]
     client.delete(job.id)
-    eventually(lambda: not [*data.glob(f"*/{job.uid}"), *data.glob("work/c*")])
+    eventually(lambda: not [*data.glob(f"*/{job.uid}"), *data.glob("work/*/c*")])
 
 
 def test_tasks_die_with_their_executor(cluster: Cluster):
-    mark = cluster.data_dir("e1") / "work" / "pid"
+    (mark := cluster.directory / "pid").touch()
+    mark.chmod(0o666)
     job = cluster.client().run_command(["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
-    pid = int(eventually(lambda: mark.exists() and mark.read_text()))
+    pid = int(eventually(lambda: mark.read_text()))
 
     cluster.kill("e1", signal.SIGKILL)
 

@@ -6,13 +6,16 @@ from tests.cluster.harness import Cluster
 
 pytestmark = pytest.mark.cluster
 
+NO_SANDBOX = {"sandbox": {"level": "off"}}  #: else tasks cannot reach the data directory
+
 
 def test_an_executor_survives_odd_names_and_deep_trees():
     deep = "/".join("a" * 1_500)
-    with Cluster(masters=1, executors=1) as cluster:
+    with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
         client, data = cluster.client(), cluster.data_dir("e1")
         odd = f"mkdir -p {deep}; cd {data}; mkdir -p work/{deep} logs/1/{deep} results/{'9' * 30} results/²"
         assert client.run_command(["sh", "-ec", odd], outputs=["**"], retries_max=0).wait(timeout_s=60).ended
+        assert (data / "work" / "a").exists()
 
         cluster.restart("e1")
 
@@ -22,7 +25,7 @@ def test_an_executor_survives_odd_names_and_deep_trees():
 
 
 def test_the_files_of_a_job_are_listed_despite_odd_directories_among_them():
-    with Cluster(masters=1, executors=1) as cluster:
+    with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
         client = cluster.client()
         job = client.run_command(["touch", "report"], outputs=["report"])
         job.wait(timeout_s=60)

@@ -83,7 +83,7 @@ class Box:
             status = os.lstat(directory)
             with os.scandir(directory) as entries:
                 names = [entry.name for entry in itertools.islice(entries, 2)]
-            state.append((status.st_ino, status.st_mode, status.st_gid, names, _attributes(directory)))
+            state.append((status.st_ino, status.st_mode, status.st_uid, status.st_gid, names, _attributes(directory)))
         return state
 
 
@@ -131,7 +131,8 @@ class Boxes:
         removal.add_done_callback(lambda _: self._used_uids.discard(box.uid))
 
     def _new_box(self) -> Box:
-        path = f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"
+        while os.path.isdir(path := f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"):
+            pass  # it could not be removed at the start, and may have the files of another task
         variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
         with suppress(OSError):
             os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)

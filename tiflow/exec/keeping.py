@@ -79,9 +79,9 @@ def _move(source: str, target: str) -> None:
     try:
         status = os.lstat(source)
     except FileNotFoundError:
-        if os.path.lexists(target):
-            return
-        raise
+        if os.lstat(target).st_uid != os.geteuid():  # the agent has died after it had moved it
+            task_user.take(target, ENTRIES_MAX)
+        return
     os.makedirs(os.path.dirname(target), exist_ok=True)
     is_foreign = status.st_uid != os.geteuid() or task_user.is_set_up()
     if is_foreign and stat.S_ISDIR(status.st_mode):

@@ -74,11 +74,11 @@ def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int
 
 def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
     """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks of earlier
-    releases may have made other directories with any name."""
+    releases may have made other directories with any name, and any task a link in place of its directory."""
     found = []
     for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
         index, _, attempt = path.name.partition(".")
-        if path.parent.name.isascii() and _is_uint32(index) and _is_uint32(attempt):
+        if path.parent.name.isascii() and _is_uint32(index) and _is_uint32(attempt) and not path.is_symlink():
             found.append((path.parent.name, int(index), int(attempt), str(path)))
     return sorted(found)
 

@@ -462,7 +462,8 @@ class Runner:
             error = f"{error}: {line}"
         if running is not None:
             try:
-                await self._collect_files(run, running, worker.box, worker.note)
+                if running == worker.next_index < run.stop:  # else it has ended; its kept files must not be replaced
+                    await self._collect_files(run, running, worker.box, worker.note)
             except OSError as problem:
                 worker.note(f"tiflow: {problem}")
             self._mark_shared(run)

@@ -185,6 +185,12 @@ class WorkerProcess:
         return position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
 
     @property
+    def next_index(self) -> int:
+        """The first task of the batch whose End was not read."""
+        assert self.run is not None
+        return self.run.start + self._ends
+
+    @property
     def is_keeping(self) -> bool:
         """Whether `ends` holds back tasks whose output files are not durable yet."""
         return bool(self._keeping)
@@ -196,7 +202,7 @@ class WorkerProcess:
         """Return the new Ends, after what their tasks have made was moved out of the box. `blocks`: whether to wait
         for that. Raises worker.Damaged once, if the shared memory is invalid."""
         assert self.run is not None
-        first, ends = keeping.task_of(self.run, self.run.start + self._ends), self._read_ends()
+        first, ends = keeping.task_of(self.run, self.next_index), self._read_ends()
         if not self.run.assignment.spec.outputs:
             return keeping.keep_ends(self.box.path, first, ends, has_outputs=False)
         if ends:

@@ -205,7 +205,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),
         ("", {"name": "a:b"}, ['--name = "a:b"', "letters, digits"]),
-        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', "basic, off"]),
+        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', "off, basic, user, strict"]),
         ("jion = ['a:1']", {}, ["unknown key jion", "did you mean join?"]),
     ],
 )

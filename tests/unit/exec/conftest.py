@@ -21,6 +21,8 @@ from tests.hanging import HangingShare, hanging_share
 from tests.leftovers import remove_cgroup
 from tests.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
+from tiflow.exec.boxes import Boxes
+from tiflow.exec.sandbox.policy import Policy
 
 _START = """
 import sys, msgspec
@@ -154,6 +156,16 @@ def fill_disk(i):
 def write_files_and_die(i):
     write_files(i)
     os._exit(3)
+def keep_both(path):  # an output file and a large result
+    end_after(path)
+    with open("out", "w") as file: file.write(os.environ["TIFLOW_INDEX"])
+    return "x" * 100_000
+def write_files_and_close_all(i):  # its worker exits after the End of this task
+    write_files(i)
+    os.closerange(3, 1_024)
+def write_files_and_sleep(i):
+    write_files(i)
+    time.sleep(60)
 def set_variable(i): os.environ["LEFT"] = "over"
 def environment(i):
     assert os.environ["PATH"] and os.environ["TIFLOW_GROUP"] == "g"
@@ -187,6 +199,10 @@ def wait_for(path):
     while not os.path.exists(path): time.sleep(0.01)
     return os.getpid()
 """
+
+
+def boxes_in(data_dir: Path, level: str = "off") -> Boxes:
+    return Boxes(str(data_dir), bytes(32), "", Policy(level), range(os.geteuid(), os.geteuid() + 1))
 
 
 def alive(pid: int) -> bool:

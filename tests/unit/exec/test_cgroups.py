@@ -164,9 +164,9 @@ def test_a_memory_limit_applies_to_the_cgroup_of_a_worker_and_not_to_single_proc
     path = Path(set_up("auto", "u1", kernel.root).path) / "w1"
     before = resource.getrlimit(resource.RLIMIT_DATA)
 
-    apply_limits(Limits(), str(path))
+    apply_limits(Limits(), str(path), ())
     assert not path.exists(), "without limits no cgroup is needed"
-    apply_limits(Limits(memory_bytes=64 * MIB), str(path))
+    apply_limits(Limits(memory_bytes=64 * MIB), str(path), ())
 
     assert (path / "memory.max").read_text() == str(64 * MIB)
     assert (path / "cgroup.procs").read_text() == "0"

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.exec.conftest import boxes_in
 from tiflow.exec import command_slot
 from tiflow.exec.actions import Assignment, Run
 from tiflow.exec.command_slot import CommandSlot
@@ -14,7 +15,7 @@ from tiflow.spec.model import Command, GroupSpec
 
 def slot(data_dir: Path) -> CommandSlot:
     assignment = Assignment(1, "j", 1, GroupSpec("g", Command(("true",))), 0, 1, 1)
-    return CommandSlot("c1", Run(0, 1, assignment, 0, 1, ()), 0.0, str(data_dir), 1 << 20)
+    return CommandSlot("c1", Run(0, 1, assignment, 0, 1, ()), 0.0, boxes_in(data_dir), 1 << 20)
 
 
 async def test_output_that_is_left_in_the_pipes_is_read_after_the_process_has_ended(tmp_path: Path):

@@ -176,7 +176,7 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
     assert (executor.data_dir / "logs/1/g/0.1.err").read_text() == (
         "tiflow: removed with the task's directory: e.csv, f (13 bytes); `outputs` keeps files\n"
     )
-    await eventually(lambda: not any((executor.data_dir / "work").glob("c*")))
+    await eventually(lambda: not any((executor.data_dir / "work").glob("*/c*")))
 
 
 async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job(start, leader, tmp_path):
@@ -184,7 +184,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
     deep = "a/" * 90
     patterns = ["**/*/" * 40 + f"x{number}" for number in range(100)]
     leader.assign(command(1, "sh", "-c", f"mkdir -p {deep}; cd {deep}; touch $(seq 1000)", outputs=patterns))
-    await eventually((executor.data_dir / "files/1/g/0.1").exists)
+    await eventually(lambda: any(executor.data_dir.glob("work/*/files.0.1")))
     leader.revoke(1)
 
     (tmp_path / "loop").mkdir()
@@ -366,12 +366,14 @@ async def test_each_attempt_has_an_empty_working_directory_of_its_own(start, lea
     places = leader.results(1)
     assert [names for names, _ in places.values()] == [[]] * 20
     work = executor.data_dir / "work"
-    assert {str(Path(place).parent) for _, place in places.values()} == {str(work)}
+    assert {str(Path(place).parents[1]) for _, place in places.values()} == {str(work)}
     shown = [(executor.data_dir / f"logs/2/g/{i}.1.out").read_text().splitlines() for i in range(4)]
-    assert all(len(lines) == 1 and lines[0].startswith(f"{work}/c") for lines in shown), shown
+    assert all(len(lines) == 1 and Path(lines[0]).match(f"{work}/*/c*") for lines in shown), shown
     assert len({lines[0] for lines in shown}) == 4
-    await eventually(lambda: not [at for at, *inside in os.walk(work) if at != str(work) and any(inside)])
-    await eventually(lambda: not list(work.glob("c*")))
+    await eventually(
+        lambda: not [at for at, *inside in os.walk(work) if work in Path(at).parents[1:] and any(inside)]
+    )
+    await eventually(lambda: not list(work.glob("*/c*")))
 
 
 async def test_tasks_have_only_the_environment_that_the_settings_name(start, leader, tasks, monkeypatch):

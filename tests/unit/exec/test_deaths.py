@@ -12,8 +12,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
-from tiflow.exec import journal, salvage
-from tiflow.exec.outbox import Report
+from tiflow.exec import journal, worker
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
 
@@ -136,11 +135,15 @@ async def test_finished_tasks_are_reported_before_the_death_of_the_agent(start, 
     assert leader.death_reports[0].incarnation == leader.incarnation
 
 
-def unread_results(worker: int) -> list[Report]:
-    """Return the results in the memory that a worker process shares with its agent."""
-    (shared,) = (fd for fd in Path(f"/proc/{worker}/fd").iterdir() if "memfd:tiflow-worker" in os.readlink(fd))
-    with shared.open("rb") as memory:
-        return salvage.reports(memory.fileno())
+def has_ends(guardian: int) -> bool:
+    """Return whether the memory that a worker process shares with its agent has the outcome of a task."""
+    for fd in Path(f"/proc/{guardian}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "memfd:tiflow-worker" in os.readlink(fd):
+                with fd.open("rb") as memory:
+                    if memoryview(memory.read(worker.ENDS_AT)).cast("Q")[worker.FILLED]:
+                        return True
+    return False
 
 
 async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(start, lead, tasks, tmp_path):
@@ -152,7 +155,7 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
 
     executor.signal(signal.SIGSTOP)
     go.touch()
-    await eventually(lambda: any(unread_results(worker) for worker in descendants(executor.guardian)))
+    await eventually(lambda: has_ends(executor.guardian))
     executor.signal(signal.SIGKILL)
     executor.process.wait()
     await leader.until(lambda: leader.late_events)
@@ -160,6 +163,27 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
     assert [(e.placement, e.start, e.stop, e.kind, e.results) for e in leader.late_events] == [
         (1, 0, 1, "succeeded", msgpack.encode([msgpack.encode("ended")]))
     ]
+
+
+async def test_a_large_result_and_files_that_were_still_in_the_box_survive_the_agent(start, lead, tasks, tmp_path):
+    leader = await lead(ttl_ms=20_000)
+    executor = await start(leader)
+    go = tmp_path / "go"
+    leader.assign(python(1, "tasks:keep_both", path=[tasks], items=msgpack.encode([str(go)]), outputs=["out"]))
+    await leader.until(lambda: leader.started(1))
+
+    executor.signal(signal.SIGSTOP)
+    go.touch()
+    await eventually(lambda: has_ends(executor.guardian))
+    executor.signal(signal.SIGKILL)
+    executor.process.wait()
+    await leader.until(lambda: leader.late_events)
+    await start(leader, data_dir=executor.data_dir, wait=False)  # it removes all boxes
+    await leader.until(lambda: len(leader.hellos) == 2)
+
+    assert [(event.placement, event.kind) for event in leader.late_events] == [(1, "succeeded")]
+    assert (executor.data_dir / "results/1/g/0.1").read_bytes() == msgpack.encode("x" * 100_000)
+    assert (executor.data_dir / "files/1/g/0.1/out").read_text() == "0"
 
 
 def program_name(pid: int) -> str:

@@ -232,7 +232,7 @@ def test_more_slots_than_the_limit_of_open_files_allows_are_refused(monkeypatch)
 
     monkeypatch.setattr(main.procs, "raise_open_files", lambda: (1_024, 4_096))
 
-    with pytest.raises(FailedPrecondition, match="slots = 700: need 14600 open files, but the limit is"):
+    with pytest.raises(FailedPrecondition, match="slots = 700: need 17500 open files, but the limit is"):
         main._check_open_files(700)
 
 

@@ -6,7 +6,8 @@ import json
 import os
 import resource
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 
 import pytest
 from msgspec.structs import asdict
@@ -15,6 +16,8 @@ from tiflow import eventloop
 from tiflow.exec import guardian, guardian_protocol, procs, program, salvage
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.guardian_protocol import Message
+from tiflow.exec.sandbox.entry import Sandbox
+from tiflow.exec.sandbox.policy import Policy
 from tiflow.spec.model import Limits
 
 
@@ -38,9 +41,16 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
     assert received == [{"op": "exit", "token": "w1"}]
 
 
+@pytest.fixture
+def sandbox() -> Iterator[Sandbox]:
+    with closing(Sandbox(Policy())) as off:
+        yield off
+
+
 def command() -> Message:
     limits = asdict(Limits())
-    return {"op": "command", "token": "c1", "argv": ["true"], "env": {}, "cwd": "", "directory": "", "limits": limits}
+    program = {"argv": ["true"], "env": {}, "cwd": "", "directory": "", "limits": limits}
+    return {"op": "command", "token": "c1", "box": {"path": "/d/work/1", "uid": 0, "is_reused": False}} | program
 
 
 def failing(error: int) -> Callable[..., int]:
@@ -51,10 +61,10 @@ def failing(error: int) -> Callable[..., int]:
 
 
 @pytest.mark.parametrize(("op", "call"), [("worker", "fork"), ("worker", "dup"), ("command", "fork_for_exec")])
-def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(monkeypatch, op, call):
+def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(sandbox, monkeypatch, op, call):
     agent_end, guardian_end = socket.socketpair()
     with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end)
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
         guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
         files = len(os.listdir("/proc/self/fd"))
         monkeypatch.setattr(os if op == "worker" else procs, call, failing(errno.EAGAIN))
@@ -70,12 +80,12 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(m
 
 
 @pytest.mark.parametrize("op", ["worker", "command"])
-def test_the_output_of_a_child_does_not_break_when_the_agent_dies(monkeypatch, op):
+def test_the_output_of_a_child_does_not_break_when_the_agent_dies(sandbox, monkeypatch, op):
     monkeypatch.setattr(os, "fork", lambda: 1 << 30)
     monkeypatch.setattr(procs, "fork_for_exec", lambda: 1 << 30)
     (agent_end, guardian_end), (read_end, write_end) = socket.socketpair(), os.pipe()
     with agent_end, guardian_end, open(write_end, "wb", buffering=0) as output:
-        guard = guardian.Guardian(guardian_end)
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
         guard._start(command() | {"op": op}, [agent_end.fileno()] * 2 * (op == "worker") + [write_end] * 2)
         os.close(read_end)
 
@@ -92,7 +102,7 @@ def run(**order: object) -> tuple[str, bool]:
     if pid == 0:
         try:
             fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), None, bounded=False)
+            program.become(command() | order, fds, os.sysconf("SC_OPEN_MAX"), lambda: None, bounded=False)
         except program.CannotStart as error:
             os.write(write_end, json.dumps([str(error), error.final]).encode())
         finally:
@@ -140,12 +150,12 @@ def test_a_command_starts_in_the_directory_of_its_job_if_it_exists_and_a_script_
 
 
 @pytest.mark.parametrize("order", ["none", "read", "signal", "kill_all"])
-def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(order, monkeypatch):
+def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(sandbox, order, monkeypatch):
     # the children of this process do not belong to the guardian: one may be a server for other tests
     monkeypatch.setattr(procs, "children", list)
     agent_end, guardian_end = socket.socketpair()
     with agent_end, guardian_end:
-        guard = guardian.Guardian(guardian_end)
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
         guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
         fds = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
         guard._handle(command() | {"argv": ["sh", "-c", "trap '' TERM; exit 3"], "task": [7, 5]}, fds)
@@ -169,11 +179,11 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(order, monkeyp
             assert report is None
 
 
-def test_background_processes_are_spared_before_their_command_is_reaped(monkeypatch):
+def test_background_processes_are_spared_before_their_command_is_reaped(sandbox, monkeypatch):
     agent_end, guardian_end = socket.socketpair()
     read_end, write_end = os.pipe()
     with agent_end, guardian_end, open(read_end) as output:
-        guard = guardian.Guardian(guardian_end)
+        guard = guardian.Guardian(guardian_end, sandbox=sandbox)
         guard._handle({"op": "lease", "until_ns": procs.boot_ns() + 60 * 10**9}, [])
         order = command() | {"argv": ["sh", "-c", "sleep 60 & echo $!"], "grace_ms": 60_000, "timeout_ms": 0}
         guard._handle(order, [write_end, os.dup(write_end)])

@@ -9,7 +9,7 @@ import pytest
 
 from tiflow import shared_store
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import layout, outputs
+from tiflow.exec import keeping, layout, outputs
 from tiflow.exec.histories import Histories, Lineage
 
 A: Lineage = (("a", 0),)
@@ -74,17 +74,20 @@ def test_the_data_of_an_older_release_stays_in_use_but_a_damaged_record_is_an_er
 
 
 def test_an_attempt_that_a_restored_cluster_repeats_has_only_its_own_files(tmp_path: Path):
-    (work := tmp_path / "work").mkdir()
+    box = str(tmp_path / "work/1")
+    (work := Path(box, "c1")).mkdir(parents=True)
     for name in ("old", "new"):
         (work / name).touch()
-        outputs.collect(str(work), ["*"], str(tmp_path / "0.1"))
+        outputs.collect(str(work), ["*"], layout.new_files(box, 0, 1))
+        keeping.keep_files(box, keeping.Task(7, "main", 0, 1))
 
-    assert os.listdir(tmp_path / "0.1") == ["new"]
+    assert os.listdir(tmp_path / "files/7/main/0.1") == ["new"]
 
 
 @pytest.mark.parametrize("directory", ["..", "cluster-", "cluster-a..", "other"])
 def test_a_task_cannot_name_another_directory_of_the_store(tmp_path: Path, directory: str):
-    layout.mark_shared(str(tmp_path), 7, directory)
+    (tmp_path / "results/7").mkdir(parents=True)
+    (tmp_path / f"results/7/shared.{directory}").touch()  # which it can without a sandbox
 
     assert layout.store_dirs(str(tmp_path), 7) == []
     assert shared_store.directory_of("s3://store", f"s3://store/{directory}/7/main/0.1") == ""

@@ -3,15 +3,18 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec import layout, outputs
+from tiflow.exec import keeping, layout, outputs
 
 
 def test_kept_files_and_their_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     synced = set()
-    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(Path(os.readlink(f"/proc/self/fd/{fd}"))))
-    (tmp_path / "work/part").mkdir(parents=True)
-    (tmp_path / "work/part/model").write_text("weights")
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    box = tmp_path / "work/1"
+    (box / "c1/part").mkdir(parents=True)
+    (box / "c1/part/model").write_text("weights")
 
-    outputs.collect(str(tmp_path / "work"), ["part"], layout.files_path(str(tmp_path), 7, "main", 0, 1))
+    outputs.collect(str(box / "c1"), ["part"], layout.new_files(str(box), 0, 1))
+    keeping.keep_files(str(box), keeping.Task(7, "main", 0, 1))
 
-    assert synced == {tmp_path / "files", *(tmp_path / "files").rglob("*")}
+    assert (tmp_path / "files/7/main/0.1/part/model").exists()
+    assert synced == {path.stat().st_ino for path in (tmp_path / "files", *(tmp_path / "files").rglob("*"))}

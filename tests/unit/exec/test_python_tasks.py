@@ -204,6 +204,21 @@ async def test_tasks_start_in_the_directory_of_their_job_or_in_one_of_their_own(
         assert text == "tiflow: removed with the task's directory: b (4 bytes); `outputs` keeps files\n"
 
 
+async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(start, leader, tasks):
+    executor = await start(leader)
+
+    leader.assign(python(1, "tasks:write_files_and_close_all", 3, path=[tasks], outputs=["*.csv"]))
+    leader.assign(
+        python(2, "tasks:write_files_and_sleep", path=[tasks], outputs=["*.csv"], timeout_ms=500, grace_ms=30_000)
+    )
+    leader.assign(python(3, "tasks:same", path=[tasks]))  # gets the slot when the last of these workers is gone
+    await leader.until(lambda: len(leader.ends()) == 5)
+
+    assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
+    kept = sorted(str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/*/*"))
+    assert kept == [f"files/{task}.1/a.csv" for task in ("1/g/0", "1/g/1", "1/g/2", "2/g/0")]
+
+
 async def test_a_large_result_stays_on_the_executor_and_can_be_fetched(start, leader, tasks):
     executor = await start(leader)
 

@@ -1,0 +1,139 @@
+"""Results and output files on their way from the box of a worker process to the data directory."""
+
+import asyncio
+import mmap
+import os
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec import msgpack
+
+from tests.unit.exec.conftest import boxes_in
+from tests.unit.exec.fake_leader import eventually
+from tiflow.exec import keeping, layout, outputs, salvage, worker
+from tiflow.exec.actions import Assignment, Run
+from tiflow.exec.agent import Agent
+from tiflow.exec.results import Keeper
+from tiflow.exec.runner import Runner
+from tiflow.files import memory_file
+from tiflow.spec.model import GroupSpec, Python
+
+LARGE = bytes(100_000)
+#: tasks 3 and 4 of job 7, in placement 5
+RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), outputs=("*",)), 3, 5, 1), 3, 5, ())
+FIRST = keeping.task_of(RUN, 3)
+
+
+def finish(box: str, index: int) -> worker.End:
+    """Leave a file and a large result in a box, as a worker process does."""
+    os.makedirs(files := layout.new_files(box, index, 1))
+    Path(files, "out").write_text(str(index))
+    return worker.End(Keeper(box, 1 << 20).keep(7, "g", index, 1, LARGE), 1)
+
+
+def write(memory_fd: int, ends: list[worker.End], words: dict[int, int]) -> None:
+    data = b"".join(map(msgpack.encode, ends))
+    with mmap.mmap(memory_fd, worker.SHARED_BYTES) as memory, memoryview(memory).cast("Q") as view:
+        memory[worker.ENDS_AT : worker.ENDS_AT + len(data)] = data
+        for word, value in ({worker.FILLED: len(ends) << 32 | len(data)} | words).items():
+            view[word] = value
+
+
+def is_kept(data_dir: Path, index: int) -> bool:
+    result, file = data_dir / f"results/7/g/{index}.1", data_dir / f"files/7/g/{index}.1/out"
+    return result.read_bytes() == LARGE and file.read_text() == str(index)
+
+
+@pytest.fixture
+def box(tmp_path: Path) -> str:
+    (path := tmp_path / "work/1").mkdir(parents=True)
+    Path(layout.batch_path(str(path))).write_bytes(salvage.record(RUN) + b"the rest of a longer record\n")
+    return str(path)
+
+
+@pytest.fixture
+def memory() -> Iterator[int]:
+    fd = memory_file("test")
+    os.ftruncate(fd, worker.SHARED_BYTES)
+    yield fd
+    os.close(fd)
+
+
+def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, memory: int):
+    ends = [finish(box, 3), finish(box, 4)]
+    write(memory, ends, {worker.PLACEMENT: 5, worker.START: 3})
+    keeping.keep_ends(box, FIRST, ends[:1], has_outputs=True)
+    keeping.keep_files(box, FIRST._replace(number=4))
+
+    reports = salvage.reports(memory, box)
+
+    assert [(one.placement, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
+    assert is_kept(tmp_path, 3)
+    assert is_kept(tmp_path, 4)
+
+
+@pytest.mark.parametrize(("placement", "start", "count"), [(6, 3, 1), (5, 0, 1), (5, 3, 3)])
+def test_a_task_cannot_report_for_tasks_outside_of_its_batch(
+    tmp_path: Path, box: str, memory: int, placement: int, start: int, count: int
+):
+    ends = [finish(box, index) for index in range(start, start + count)]
+    write(memory, ends, {worker.PLACEMENT: placement, worker.START: start})
+
+    assert salvage.reports(memory, box) == []
+    assert os.listdir(tmp_path) == ["work"]
+
+
+@pytest.mark.parametrize("name", ["result.3.1", "files.3.1"])
+def test_a_task_whose_result_or_files_are_gone_has_failed(tmp_path: Path, box: str, name: str):
+    ends = [finish(box, 3), finish(box, 4)]
+    os.rename(f"{box}/{name}", f"{box}/elsewhere")
+
+    lost, other = keeping.keep_ends(box, FIRST, ends, has_outputs=True)
+
+    assert (lost.result, lost.final, other) == (None, False, ends[1])
+    assert lost.error.startswith("the executor cannot")
+    assert is_kept(tmp_path, 4)
+
+
+def test_links_in_place_of_a_result_or_of_files_are_not_followed(tmp_path: Path, box: str):
+    end = finish(box, 4)
+    (tmp_path / "key").write_text("secret")
+    os.symlink(tmp_path / "key", layout.new_result(box, 3, 1))
+    os.symlink(tmp_path, layout.new_files(box, 3, 1))
+
+    keeping.keep_ends(box, FIRST, [end], has_outputs=True)
+
+    assert list(outputs.kept(str(tmp_path), 7)) == []
+    for path, name in (("results/7/g", "3.1"), ("files/7/g/3.1", "key")):
+        with pytest.raises(FileNotFoundError):
+            outputs.open_kept(str(tmp_path / path), name)
+
+
+async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    may_sync = threading.Event()
+    monkeypatch.setattr(keeping, "sync_directory", lambda path: may_sync.wait(30))
+    agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
+    agent.succeeded.return_value = agent.worker_died.return_value = []
+    guardian.start_worker.side_effect = lambda token, box, fds: memories.append(os.dup(fds[1]))
+    guardian.run_helper.side_effect = lambda box, function, *arguments: asyncio.to_thread(outputs.collect, *arguments)
+    runner = Runner(agent, guardian, Mock(), worker.Settings(str(tmp_path), 1, 1), Mock(), boxes_in(tmp_path))
+    monkeypatch.setattr(runner, "do", lambda actions: None)
+    runner._workers.start(RUN, {})
+    process = runner._workers.busy[0]
+    os.mkdir(process.box.work_dir)
+    end = finish(process.box.path, 3)
+    write(memories[0], [end], {worker.POSITION: RUN.number << 32 | 3})
+    os.close(memories[0])
+
+    runner._child_ended({"op": "exit", "token": process.token, "status": 9})
+    await eventually((tmp_path / "files/7/g/3.1").exists)
+    assert not agent.method_calls, "nothing is reported before the files are on the disk"
+    may_sync.set()
+    await eventually(lambda: agent.worker_died.called)
+
+    assert [call[0] for call in agent.method_calls] == ["succeeded", "worker_died"]
+    assert agent.succeeded.call_args.args[2] == [end.result]
+    assert is_kept(tmp_path, 3)
