@@ -85,14 +85,14 @@ def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluste
     client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
     script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
 
-    assert (
-        client.run_command(["sh", "-c", script, "sh", *parts], retries_max=0).wait(timeout_s=60).state == "Finished"
-    )
+    job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout_s=60)
 
-    later = client.run_command(
-        ["sh", "-ec", "touch x $TMPDIR/x; seq 99999"], result="stdout", outputs=["x"], retries_max=0
-    )
+    assert job.state == "Finished"
+    script = "touch x $TMPDIR/x; seq 99999"
+    later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
     assert later.wait(timeout_s=60).state == "Finished"
+    boxes = cluster.data_dir("e1") / "work"
+    eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
 
 
 def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):

@@ -170,6 +170,7 @@ def clear(path: str) -> None:
         if (owner := os.lstat(path).st_uid) != os.geteuid():
             with task_user.file_access(owner):
                 remove_tree(path)
+            os.rmdir(path)  # the task cannot, and `remove_tree` cannot if it must not list it
     remove_tree(path)
 
 

@@ -43,7 +43,7 @@ class Streams:
         """Return whether the descriptors of the worker process are still open: a task may close all above 2."""
         try:
             fcntl.fcntl(self._out, fcntl.F_GETPIPE_SZ)  # also fails for a file that has got its number
-        except OSError:
+        except (OSError, ValueError):  # ValueError: it is -1 already
             self._out, self._err = -1, 2
             return False
         return True
