@@ -334,6 +334,9 @@ class Runner:
         self.do(self.agent.all_killed(now()))
 
     def _forget_children(self) -> None:
+        runs = [worker.run for worker in self._workers.busy.values() if worker.run is not None]
+        for run in runs + [command.run for command in self._commands.values()]:
+            self._mark_shared(run)
         self._workers.forget()
         self._without_workers = True
         for command in self._commands.values():
