@@ -26,6 +26,7 @@ from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.ui import open_browser, write_login_page
 from tiflow.client.contexts import read_config
 from tiflow.client.target import dev_addresses_path
+from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.security.files import write_file
@@ -65,6 +66,13 @@ LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
     help="First port to use; 0: any free ports. Default: 10240 and others, replaced if in use.",
 )
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
+@click.option(
+    "--sandbox",
+    default="basic",
+    type=click.Choice(SANDBOX_LEVELS),
+    metavar="LEVEL",
+    help="Isolation of tasks: off, basic, user or strict. Default: basic.",
+)
 @click.option("--open", "opens", is_flag=True, help="Open the dashboard in a browser, and log in.")
 @click.option(
     "--master-config",
@@ -78,6 +86,7 @@ def dev(
     slots: int,
     port_base: int | None,
     job_types: str,
+    sandbox: str,
     opens: bool,
     master_config: str | None,
 ) -> int:
@@ -103,7 +112,10 @@ def dev(
         directory = _directory(data_dir, stack)
         _lock(directory, stack)
         stop = _StopSignals()
-        cluster = Cluster(directory, _plan(directory, masters, executors, port_base), slots, job_types, master_config)
+        children = _plan(directory, masters, executors, port_base)
+        cluster = Cluster(directory, children, slots, job_types, master_config, sandbox)
+        if sandbox in ("user", "strict"):
+            _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
         stack.callback(cluster.stop)
         stack.callback((directory / DESCRIPTION).unlink, missing_ok=True)
@@ -117,6 +129,7 @@ def dev(
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
             _welcome(cluster)
+        cluster.report_sandbox()
         if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
         while not stop.asked:
@@ -136,6 +149,7 @@ class Child:
     http: str = ""  #: HTTP address of a master
     process: "subprocess.Popen[bytes] | None" = None
     reported: bool = False
+    log_start: int = 0  #: size of its log before this start
 
     @property
     def running(self) -> bool:
@@ -151,6 +165,7 @@ class Cluster:
     slots: int
     job_types: str = ""  #: as for `tiflow executor`
     master_config: str | None = None
+    sandbox: str = "basic"
     _logs: list[IO[bytes]] = field(default_factory=list)
 
     @property
@@ -175,6 +190,7 @@ class Cluster:
         for child in self.children:
             log = (self.directory / f"{child.name}.log").open("ab")
             self._logs.append(log)
+            child.log_start = log.tell()
             child.process = subprocess.Popen(
                 [sys.executable, "-m", "tiflow", *self._arguments(child)],
                 stdin=subprocess.DEVNULL,
@@ -222,6 +238,13 @@ class Cluster:
             if not child.running and not child.reported:
                 child.reported = True
                 echo(self._describe_end(child), err=True)
+
+    def report_sandbox(self) -> None:
+        """Print the warnings of an executor about its sandbox. They are the same for all."""
+        if executor := next((child for child in self.children if child.kind == "executor"), None):
+            for line in self._log_path(executor).read_bytes()[executor.log_start :].splitlines():
+                if b"sandbox_incomplete" in line or b"tasks_cannot_read_python" in line:
+                    echo(line.decode(errors="replace"), err=True)
 
     def stop(self) -> None:
         """Stop all processes: executors first, so that they can deregister. Kill those that do not stop in time."""
@@ -285,8 +308,8 @@ class Cluster:
             types = ["--job-types", self.job_types] if self.job_types else []
             has_project = Path.cwd().is_relative_to(self.directory)
             private = [self.directory / one.name for one in self.children] if has_project else [self.directory]
-            hidden = [f"--sandbox-hide={path}" for path in private]
-            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *hidden]
+            sandbox = [f"--sandbox={self.sandbox}", *(f"--sandbox-hide={path}" for path in private)]
+            return ["executor", *own, "--join", self.master_addrs, "--slots", str(self.slots), *types, *sandbox]
         single = self.master_addrs == child.addr
         peers = [] if single else ["--peers", self.master_addrs]
         database = (self.directory / "metadata.db").resolve()  # of a cluster that an older release has created
@@ -325,6 +348,19 @@ def _directory(data_dir: str | None, stack: ExitStack) -> Path:
     temporary = tempfile.mkdtemp(prefix="tiflow-dev-", dir=parent)
     stack.callback(shutil.rmtree, temporary, ignore_errors=True)
     return Path(temporary).resolve()
+
+
+def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack) -> None:
+    """Let tasks with other uids reach their boxes, until the end. All other parts of the cluster stay private."""
+    logs = [directory / f"{child.name}.log" for child in children]
+    for log in logs:
+        log.touch()
+    for path in (*logs, *directory.glob("metadata.db*")):
+        path.chmod(0o600)
+    mode = directory.stat().st_mode
+    with suppress(PermissionError):  # it belongs to another user; the executors report it if tasks cannot pass
+        directory.chmod(mode | 0o011)
+        stack.callback(directory.chmod, mode)
 
 
 def _lock(directory: Path, stack: ExitStack) -> None:

@@ -90,10 +90,28 @@ def set_up(
         log.warning("sandbox_incomplete", sandbox=policy.label, kernel=kernel.label, gaps=gaps)
     else:
         log.info("sandbox_used", sandbox=policy.label, kernel=kernel.label)
+    _warn_of_unreadable_python(policy)
     if user is None and os.geteuid() == 0:
         log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/sandbox.md)")
     labels = {"sandbox": policy.label} | ({} if level == "off" else {"sandbox.kernel": kernel.label})
     return Confinement(policy, uids, labels)
+
+
+def _warn_of_unreadable_python(policy: Policy) -> None:
+    """Workers are forks, so simple functions work all the same. The first new import fails, in a puzzling way."""
+    for directory in _real(*(os.path.dirname(module.__file__ or "") for module in (os, structlog, tiflow))):
+        if policy.mounts and policy.has_tmp and directory.startswith("/tmp/"):
+            reason = f"at level {policy.level}, each task has its own /tmp"
+        elif not task_user.can_read(directory):
+            reason = "tasks run as another user, who may not enter it"
+        else:
+            continue
+        log.warning(
+            "tasks_cannot_read_python",
+            directory=directory,
+            reason=f"{reason}; imports in Python tasks will fail",
+            remedy="install Python and tiflow where all users can read them, such as in /usr and /opt",
+        )
 
 
 def _in_reach(paths: tuple[str, ...], user: TaskUser | None) -> list[str]:
