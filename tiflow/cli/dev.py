@@ -68,7 +68,6 @@ LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
 @click.option("--job-types", default="", metavar="T=M:C,...", help="Job types, for example primes=primes:Primes.")
 @click.option(
     "--sandbox",
-    default="basic",
     type=click.Choice(SANDBOX_LEVELS),
     metavar="LEVEL",
     help="Isolation of tasks: off, basic, user or strict. Default: basic.",
@@ -86,7 +85,7 @@ def dev(
     slots: int,
     port_base: int | None,
     job_types: str,
-    sandbox: str,
+    sandbox: str | None,
     opens: bool,
     master_config: str | None,
 ) -> int:
@@ -113,7 +112,7 @@ def dev(
         _lock(directory, stack)
         stop = _StopSignals()
         children = _plan(directory, masters, executors, port_base)
-        cluster = Cluster(directory, children, slots, job_types, master_config, sandbox)
+        cluster = Cluster(directory, children, slots, job_types, master_config, sandbox or "basic")
         if sandbox in ("user", "strict"):
             _let_tasks_pass(directory, children, stack)
         reserved = _reserve_ports(cluster.children, stack)
@@ -129,7 +128,8 @@ def dev(
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
             _welcome(cluster)
-        cluster.report_sandbox()
+        if sandbox:
+            cluster.report_sandbox()
         if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
         while not stop.asked:
@@ -243,7 +243,7 @@ class Cluster:
         """Print the warnings of an executor about its sandbox. They are the same for all."""
         if executor := next((child for child in self.children if child.kind == "executor"), None):
             for line in self._log_path(executor).read_bytes()[executor.log_start :].splitlines():
-                if b"sandbox_incomplete" in line or b"tasks_cannot_read_python" in line:
+                if b"sandbox_incomplete" in line or b"tasks_cannot_" in line:
                     echo(line.decode(errors="replace"), err=True)
 
     def stop(self) -> None:
@@ -343,9 +343,7 @@ class _StopSignals:
 def _directory(data_dir: str | None, stack: ExitStack) -> Path:
     if data_dir is not None:
         return prepare_data_dir(data_dir, "--data-dir").resolve()
-    # without namespaces, a directory in /tmp cannot be hidden from tasks
-    parent = "/var/tmp" if not os.environ.get("TMPDIR") and os.access("/var/tmp", os.W_OK) else None
-    temporary = tempfile.mkdtemp(prefix="tiflow-dev-", dir=parent)
+    temporary = tempfile.mkdtemp(prefix="tiflow-dev-")
     stack.callback(shutil.rmtree, temporary, ignore_errors=True)
     return Path(temporary).resolve()
 

@@ -6,6 +6,7 @@ A box has one process at a time. If that leaves it as it was, it is used again, 
 import asyncio
 import itertools
 import os
+import re
 import shutil
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,9 @@ from tiflow.security.signed import task_token
 FREE_MAX = 48
 #: removes files that nothing waits for; there may be millions, which must not delay other work
 REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
+_OF_ANOTHER_USER = re.compile(
+    "Permission denied|not permitted|uid not found|No user exists|name for user ID|safe.directory"
+)
 
 
 class Box:
@@ -46,9 +50,25 @@ class Box:
         return self._when_new is not None
 
     @property
+    def has_own_tmp(self) -> bool:
+        return "TIFLOW_OWN_TMP" in self.variables
+
+    @property
     def order(self) -> Message:
         """What the guardian must know."""
         return {"path": self.path, "uid": self.uid, "is_reused": self.is_reused}
+
+    def explain(self, error: str, directory: str) -> str:
+        """Add to the error of a task how its box may have caused it. `directory`: where it should have started."""
+        if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
+            reason = "the directory of the job is in /tmp, but each task has its own /tmp"
+        elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
+            reason = "each task has its own /tmp"
+        elif task_user.is_set_up() and _OF_ANOTHER_USER.search(error):
+            reason = "tasks run as another user than their executor"
+        else:
+            return error
+        return f"{error} (sandbox: {reason})"
 
     def write_token(self, run: Run) -> None:
         """Give the tasks of a batch their token, in a file. A variable would end up in logs."""
@@ -149,7 +169,8 @@ class Boxes:
     def _temporary(self, path: str) -> dict[str, str]:
         directory = "/tmp" if self._policy.mounts else layout.tmp_dir(path)
         names = ["TMPDIR"] * self._policy.has_tmp + ["HOME"] * (len(self._uids) > 1)
-        return {name: directory for name in names if name not in self._fixed}
+        own = {"TIFLOW_OWN_TMP": "1"} if self._policy.has_own_tmp else {}
+        return {name: directory for name in names if name not in self._fixed} | own
 
     def _publish_ca(self) -> dict[str, str]:
         """Copy the certificate, again when it has changed: it often lies beside a key, which tasks cannot reach."""

@@ -3,6 +3,8 @@
 import os
 import sys
 import tempfile
+from collections.abc import Iterable
+from pathlib import PurePath
 from typing import NamedTuple
 
 import structlog
@@ -73,16 +75,22 @@ def set_up(
     # without TLS, the processes of a user recognize each other by a key in that directory
     has_local_key = not (security.insecure or security.cert_path or security.joins(data_dir))
     keys = (security.key_path, security.token_file, user_settings * has_local_key)
+    hidden = _real(data_dir, *_in_reach(keys, user), *config.sandbox.hide)
     wish = Wish(
         level,
-        hidden=_real(data_dir, *_in_reach(keys, user), *config.sandbox.hide),
+        hidden=hidden,
         settings=_real(*_in_reach((config_path, config.log.file, user_settings), user)),
         busy=_busy(user),
         needed=_real(*needed, *filter(None, [user.home if user else os.path.expanduser("~")])),
         has_own_uids=len(uids) > 1,
         network=config.sandbox.network,
+        writes_beside=bool(_writable_parents(hidden)),
     )
     policy = decide(wish, kernel)
+    if policy.has_own_tmp and f"{(store := config.results.store)}/".startswith("file:///tmp/"):
+        raise FailedPrecondition(
+            f"results.store = {store}: at level {level}, each task has its own /tmp; use another directory"
+        )
     gaps = "; ".join(_GAPS[one].format(exposed=", ".join(policy.exposed)) for one in policy.missing)
     if gaps and config.sandbox.require:
         raise FailedPrecondition(f"sandbox.require = true: this machine offers less than level {level}: {gaps}")
@@ -90,6 +98,10 @@ def set_up(
         log.warning("sandbox_incomplete", sandbox=policy.label, kernel=kernel.label, gaps=gaps)
     else:
         log.info("sandbox_used", sandbox=policy.label, kernel=kernel.label)
+    if not policy.mounts and (closed := _writable_parents(policy.hidden)):
+        log.info(
+            "tasks_cannot_make_files_directly_in", directories=closed, remedy=f"use subdirectories, or {_NAMESPACES}"
+        )
     _warn_of_unreadable_python(policy)
     if user is None and os.geteuid() == 0:
         log.warning("tasks_run_as_root", remedy="set sandbox.user, or level user (docs/sandbox.md)")
@@ -100,7 +112,7 @@ def set_up(
 def _warn_of_unreadable_python(policy: Policy) -> None:
     """Workers are forks, so simple functions work all the same. The first new import fails, in a puzzling way."""
     for directory in _real(*(os.path.dirname(module.__file__ or "") for module in (os, structlog, tiflow))):
-        if policy.mounts and policy.has_tmp and directory.startswith("/tmp/"):
+        if policy.has_own_tmp and directory.startswith("/tmp/"):
             reason = f"at level {policy.level}, each task has its own /tmp"
         elif not task_user.can_read(directory):
             reason = "tasks run as another user, who may not enter it"
@@ -112,6 +124,10 @@ def _warn_of_unreadable_python(policy: Policy) -> None:
             reason=f"{reason}; imports in Python tasks will fail",
             remedy="install Python and tiflow where all users can read them, such as in /usr and /opt",
         )
+
+
+def _writable_parents(paths: Iterable[str]) -> list[str]:
+    return sorted({str(one) for path in paths for one in PurePath(path).parents if os.access(one, os.W_OK)})
 
 
 def _in_reach(paths: tuple[str, ...], user: TaskUser | None) -> list[str]:

@@ -507,6 +507,11 @@ class Runner:
         used = Used(cpu_us=message.get("cpu_us", 0), memory_bytes=message.get("memory_bytes", 0))
         self._release_child(message["token"])
         number, line = command.run.number, command.last_line.text() if exit_code else ""
+        directory = command.run.assignment.spec.directory
+        if line:
+            line = command.box.explain(line, directory)
+        elif error:
+            error = cut(command.box.explain(error, directory))
         self.do(
             self.agent.command_ended(
                 slot, number, exit_code, error, final, run_us, now(), result=result, last_line=line, **used
@@ -547,6 +552,8 @@ class Runner:
         """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
         box, may_run = self._boxes.take("items"), True
         try:
+            if box.has_own_tmp and (path := pattern or file).startswith("/tmp/"):  # else the run would be empty
+                raise InvalidArgument(f"{path}: in this sandbox, each task has its own /tmp; use another directory")
             items = await self._guardian.run_helper(box, "read_items", pattern, file)
             may_run = False
             return items
@@ -574,6 +581,7 @@ class Runner:
             self._mark_shared(member.run)
         member.close()
         line = member.last_line.text() if member.end is None and exit_code > 0 else ""
+        error = error and cut(member.box.explain(error, ""))
         if error:
             self._log_failure(member.run, error)
         run_us = int((ended - member.started) * 1e6)

@@ -20,6 +20,7 @@ from typing import TypeAlias
 
 import structlog
 from msgspec import msgpack, to_builtins
+from msgspec.structs import replace
 
 from tiflow.exec import functions, keeping, layout, logs, procs, salvage, streams, worker
 from tiflow.exec.actions import Assignment, Run
@@ -30,6 +31,7 @@ from tiflow.exec.mask import Mask
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.worker import Settings
 from tiflow.files import memory_file
+from tiflow.spec.failures import cut
 from tiflow.spec.model import Call, Limits, Python
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
@@ -228,7 +230,8 @@ class WorkerProcess:
             self._flush_masks()
         self._read = filled
         self._ends += len(ends)
-        return ends
+        explain, directory = self.box.explain, self.run.assignment.spec.directory
+        return [replace(end, error=cut(explain(end.error, directory))) if end.error else end for end in ends]
 
     def _copy(self, number: int) -> int:
         """Copy available output to the log of the running task. Return the number of bytes."""

@@ -525,3 +525,14 @@ def test_a_restarted_copy_copies_the_files_that_had_failed(tmp_path: Path):
     testing.run(scenario())
 
     assert (tmp_path / "out/a").read_bytes() == b"1"
+
+
+def test_a_copy_to_a_tmp_that_is_removed_with_the_task_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    async def scenario() -> None:
+        async with testing.Job(Cvs, {"source": str(tmp_path), "target": "/tmp/tiflow-lost"}) as job:
+            assert await job.ended() == "Failed"
+
+    (tmp_path / "a").touch()
+    monkeypatch.setenv("TIFLOW_OWN_TMP", "1")
+
+    testing.run(scenario())

@@ -43,6 +43,7 @@ class Wish(NamedTuple):
     needed: tuple[str, ...] = ()  #: directories without which no task works, such as that of Python
     has_own_uids: bool = False
     network: str = "host"
+    writes_beside: bool = False  #: whether tasks may make files in a parent of a hidden path
 
 
 class Policy(NamedTuple):
@@ -65,6 +66,11 @@ class Policy(NamedTuple):
         return self.level in ("user", "strict")
 
     @property
+    def has_own_tmp(self) -> bool:
+        """Whether tasks cannot see the /tmp of the machine."""
+        return self.has_tmp and self.mounts
+
+    @property
     def label(self) -> str:
         return "-without-".join(filter(None, (self.level, ".".join(self.missing))))
 
@@ -84,7 +90,8 @@ def decide(wish: Wish, kernel: Kernel) -> Policy:
     has_signals = version >= landlock.ABI_SIGNALS or wish.has_own_uids
     pids = kernel.pids and (wish.level == "strict" or not has_signals)
     # a user namespace changes the owners that tasks see, so it is the second choice
-    mounts = kernel.mounts and (kernel.is_privileged or pids or wish.level != "basic" or mounts_hide_more)
+    is_landlock_worse = mounts_hide_more or wish.writes_beside
+    mounts = kernel.mounts and (kernel.is_privileged or pids or wish.level != "basic" or is_landlock_worse)
     hidden = by_mounts if mounts else by_landlock
     exposed = _outside(wish.hidden, hidden)
     no_network = wish.network == "none" and pids and kernel.network

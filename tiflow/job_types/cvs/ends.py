@@ -17,6 +17,7 @@ from errno import ENXIO
 from stat import S_ISDIR, S_ISGID, S_ISLNK, S_ISREG, S_ISUID
 from typing import Any, Protocol, TypeAlias
 
+from tiflow.framework import Final
 from tiflow.job_types.cvs.config import local_path
 from tiflow.job_types.cvs.tree import DIRECTORY, Entry, Lister, fsspec_lister, local_lister, mtime_ns_of
 
@@ -430,6 +431,8 @@ def open_source(url: str) -> LocalSource | FsspecSource:
 def open_target(url: str, tag: str) -> LocalTarget | FsspecTarget:
     """Open a target. `tag` identifies the job in the names of temporary files."""
     if path := local_path(url):
+        if os.environ.get("TIFLOW_OWN_TMP") and f"{os.path.realpath(path)}/".startswith("/tmp/"):
+            raise Final(f"target = {url}: in this sandbox, /tmp is removed with each task; use another directory")
         return LocalTarget(path, tag)
     return FsspecTarget(*_fsspec(url))
 
