@@ -110,6 +110,11 @@ mysql_test: dev-setup  ## Test the metadata database with a real MySQL 9 (as roo
 	CI=true TIFLOW_TEST_MYSQL=$(CURDIR)/.tools/mysql $(PY) -m pytest tests/meta tests/cluster/test_outage.py \
 	    tests/cluster/test_disaster.py tests/cluster/test_retention.py tests/cluster/test_checkpoints.py $(PYTEST_ARGS)
 
+.PHONY: sandbox_test
+sandbox_test: dev-setup  ## Test the sandbox on the kernels of Debian 12 and 13, in qemu (root); SANDBOX_ARGS=--help
+	$(PY) -m compileall -q tiflow tests
+	$(PY) -m tests.hostile.kernels $(SANDBOX_ARGS)
+
 ##@ Deploy
 
 .PHONY: engine_image

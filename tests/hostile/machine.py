@@ -1,0 +1,43 @@
+"""Lets an executor that root has started find another machine. It runs in that process, before the executor."""
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import tiflow
+from tiflow.exec import confinement
+from tiflow.exec.sandbox import linux, namespaces, policy
+
+ORDINARY_UID = 61_234
+FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID
+_PR_SET_DUMPABLE, _PR_CAPBSET_DROP = 4, 24
+
+
+def enter(user: str, **lacks: Any) -> None:
+    """`user`: root, ordinary, or container (root with four capabilities). `lacks`: maximum values for `Kernel`."""
+    _open_python()
+    if user == "ordinary":
+        os.setgroups([])
+        os.setresgid(*[ORDINARY_UID] * 3)
+        os.setresuid(*[ORDINARY_UID] * 3)
+        linux.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
+    elif user == "container":
+        for bit in set(range(64)) - {*FOUR_CAPABILITIES}:
+            linux.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
+        linux.keep_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))
+
+    def measure(*, changes_user: bool) -> policy.Kernel:
+        real = policy.measure(changes_user=changes_user)
+        return real._replace(**{name: min(most, getattr(real, name)) for name, most in lacks.items()})
+
+    vars(confinement)["measure"] = measure
+
+
+def _open_python() -> None:
+    """Let all users reach Python and tiflow, which may be in a private directory. Only this process sees that."""
+    namespaces.create(with_user=False)
+    needed = sorted({Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), Path(tiflow.__file__).parents[1]})
+    closed = {str(parent) for path in needed for parent in path.parents if not parent.stat().st_mode & 0o001}
+    shown = {str(path): str(path) for path in needed if any(map(path.is_relative_to, closed))}
+    namespaces.hide(sorted(closed), shown, "")
