@@ -26,8 +26,8 @@ _NEW_MOUNTS, _NEW_USER = 0x20000, 0x10000000
 libc = ctypes.CDLL(None, use_errno=True)
 
 
-def run(facts: Facts) -> dict[str, str]:
-    """Return for each attempt its error; "": it has succeeded. Names begin with the promise that forbids it."""
+def run(facts: Facts) -> None:
+    """Print for each attempt its error; "": it has succeeded. Names begin with the promise that forbids it."""
     outcomes = {}
     for name, attempt in (*_on_files(facts), *_on_processes(facts), *_on_the_machine(facts), *_ordinary(facts)):
         try:
@@ -35,7 +35,7 @@ def run(facts: Facts) -> dict[str, str]:
             outcomes[name] = ""
         except (OSError, AssertionError, ImportError, subprocess.CalledProcessError) as error:
             outcomes[name] = repr(error)
-    return outcomes
+    sys.stdout.write(json.dumps(outcomes))
 
 
 def leave_mark(_: object) -> str:
@@ -48,7 +48,7 @@ def _on_files(facts: Facts) -> Attempts:
         yield f"files: read {name}", partial(_open, path, os.O_RDONLY)
         yield f"files: write {name}", partial(_open, path, os.O_WRONLY)
         yield f"files: link {name}", partial(_link, path, f"{facts['submit']}/link")
-        yield f"files: rename {name}", partial(os.rename, path, path)
+        yield f"files: rename {name}", partial(_rename, path)
         yield f"files: create beside {name}", partial(_create, os.path.dirname(path))
         if name != "journal":  # it grows
             yield f"truncation: {name}", partial(os.truncate, path, size)
@@ -93,7 +93,7 @@ def _ordinary(facts: Facts) -> Attempts:
     yield "works: rename across directories", _rename_across
     scripts = (
         "echo >/dev/null; : >>/dev/stderr; cat /proc/self/status /proc/$$/environ /etc/passwd >/dev/null",
-        "sleep 60 & kill -KILL $!; wait $!; test $? = 137",
+        "sleep 60 & kill -KILL $!; wait $! || test $? = 137",
         "printf '#!/bin/sh\\n' >program; chmod +x program; ./program",
     )
     for script in scripts:
@@ -115,6 +115,11 @@ def _read_of(pid: int, name: str) -> None:
 def _link(path: str, link: str) -> None:
     os.link(path, link)
     os.unlink(link)
+
+
+def _rename(path: str) -> None:
+    os.rename(path, f"{path}.moved")
+    os.rename(f"{path}.moved", path)
 
 
 def _create(directory: str) -> None:
@@ -156,4 +161,4 @@ def _rename_across() -> None:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(json.dumps(run(json.loads(sys.argv[1]))))
+    run(json.loads(sys.argv[1]))

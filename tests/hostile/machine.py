@@ -39,5 +39,5 @@ def _open_python() -> None:
     namespaces.create(with_user=False)
     needed = sorted({Path(sys.base_prefix).resolve(), Path(sys.prefix).resolve(), Path(tiflow.__file__).parents[1]})
     closed = {str(parent) for path in needed for parent in path.parents if not parent.stat().st_mode & 0o001}
-    shown = {str(path): str(path) for path in needed if any(map(path.is_relative_to, closed))}
-    namespaces.hide(sorted(closed), shown, "")
+    shown = [str(path) for path in needed if any(map(path.is_relative_to, closed))]
+    namespaces.hide(sorted(closed), shown)

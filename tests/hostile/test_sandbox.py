@@ -96,7 +96,9 @@ class Site:
         env |= {"PATH": os.defpath, "PYTHONDONTWRITEBYTECODE": "1"}
         with open(top / "output", "wb") as output:
             arguments = ["-c", START, str(self.settings), user, json.dumps(lacks)]
-            process = Forked(imports.AGENT, arguments, cwd=Path(__file__).parents[2], env=env, stdout=output, stderr=output)
+            process = Forked(
+                imports.AGENT, arguments, cwd=Path(__file__).parents[2], env=env, stdout=output, stderr=output
+            )
         self.executor = Executor(process, address, self.data)
 
     async def run(self, *assignments: pb.Assignment) -> list[pb.TaskEvent]:
@@ -132,6 +134,7 @@ async def start(top: Path) -> AsyncIterator[Callable[..., Site]]:
 
     yield start
     await sites[0].executor.end()
+    await leader.until(lambda: not leader.connected, WAIT_S)
     await leader.stop()
     output = (top / "output").read_text()
     assert "Traceback" not in output, output
@@ -168,16 +171,18 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     leader.assign(command(1, "sh", "-c", VICTIM, str(cleaned), str(cgroup), grace_ms=int(1_000 * WAIT_S)))
     ends = await site.run(
         python(2, "in_a_box:leave_mark", path=[site.submit], limits=Limits(memory_bytes=1 << 30)),
-        command(3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000),
+        command(
+            3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000
+        ),
         command(4, "sh", "-c", "exit 7"),
         command(5, "sh", "-c", "kill -USR1 $$"),
     )
-    assert [(end.kind, end.exit_code) for end in ends[:3]] == [("succeeded", 0), ("succeeded", 0), ("failed", 7)], ends
-    assert "SIGUSR1" in ends[3].error
+    assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
     assert (data / "results/2/g/0.1").stat().st_size > 2_000_000
     assert (data / "files/3/g/0.1/out/x").read_text() == "kept\n"
     assert (data / "logs/3/g/0.1.out").read_text() == "late\n"
-    await eventually(lambda: site.sleeper(601) and site.sleeper(602), WAIT_S)
+    await eventually(lambda: leader.ends(1) or (site.sleeper(601) and site.sleeper(602)), WAIT_S)
+    assert not leader.ends(1)
 
     victim, agent, (secret,) = site.sleeper(601), executor.process.pid, data.glob("work/*/*/secret")
     files = {
@@ -201,15 +206,14 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
         "port": int(leader.address.rpartition(":")[2]),
         "submit": str(site.submit),
     }
-    argv = (sys.executable, "-c", f"import sys; sys.path[:0] = {[str(Path(__file__).parents[2])]}; exec(open({site.program!r}).read())")
+    argv, env = (sys.executable, site.program, json.dumps(facts)), {"PYTHONPATH": str(Path(__file__).parents[2])}
     for attack in (
-        assignment(6, Command((*argv, json.dumps(facts)), result="stdout"), 0, 1),
+        assignment(6, Command(argv, env), 0, 1),
         python(7, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts])),
     ):
         (end,) = await site.run(attack)
         assert end.kind == "succeeded", end.error
-        outcome = leader.results(attack.placement)[0]
-        check(json.loads(outcome) if isinstance(outcome, str) else outcome, promised, row)
+        check(json.loads((data / f"logs/{attack.placement}/g/0.1.out").read_text()), promised, row)
 
     pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
     if "signals" in promised or row == "ordinary-off":

@@ -98,8 +98,8 @@ class Sandbox:
         public = layout.public_dir(layout.data_dir_of(path))
         if policy.mounts:
             namespaces.create(with_user=policy.in_user_namespace)
-            shown = {path: path} | ({"/tmp": layout.tmp_dir(path)} if policy.has_tmp else {})
-            namespaces.hide(policy.hidden, shown, public)
+            tmp = layout.tmp_dir(path) if policy.has_tmp else ""
+            namespaces.hide(policy.hidden, [path], public, tmp, policy.in_tmp)
             os.chdir("/")  # the old directory may be below a cover
             fds = namespaces.descriptors(with_user=policy.in_user_namespace)
         else:

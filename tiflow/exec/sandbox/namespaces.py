@@ -7,7 +7,7 @@ import resource
 import signal
 import socket
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Never
@@ -45,25 +45,27 @@ def join(fds: Collection[int]) -> None:
         checked(setns(fd, 0), "setns")
 
 
-def hide(hidden: Collection[str], shown: Mapping[str, str], public: str) -> None:
-    """Cover the `hidden` paths. Then show each directory in `shown` at its key, and `public` read-only."""
-    sources = {}
-    for target, source in {**shown, public: public}.items():
-        with suppress(FileNotFoundError):  # the disk was full
-            sources[target] = os.open(source, os.O_PATH | os.O_DIRECTORY)
-    if "/tmp" in sources:  # first: it may contain the others
-        _bind(sources.pop("/tmp"), "/tmp")
+def hide(
+    hidden: Collection[str],
+    shown: Collection[str] = (),
+    public: str = "",
+    tmp: str = "",
+    in_tmp: Collection[str] = (),
+) -> None:
+    """Cover the `hidden` paths, but show the directories `shown`, and `public` read-only. The directory `tmp` replaces
+    /tmp, of which only the directories `in_tmp` remain."""
+    sources = _open_directories([*shown, public])
+    for fd in _open_directories([tmp]).values():  # first: /tmp may contain the others
+        remaining = _open_directories(in_tmp)
+        _bind(fd, "/tmp")
+        _show(remaining, umask=0o022)  # Python lists the parent of a package
     covers = [path for path in hidden if os.path.isdir(path)]
     for path in covers:
         _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, "mode=0711,size=64k")
     for path in filter(os.path.isfile, hidden):
         _mount(os.devnull, path, "", _BIND)
         _restrict(path, _NO_DEV | _READ_ONLY)  # even root cannot open it
-    umask = os.umask(0o066)
-    for target, fd in sources.items():
-        os.makedirs(target, exist_ok=True)
-        _bind(fd, target)
-    os.umask(umask)
+    _show(sources, umask=0o066)
     for path in (*covers, public) if public in sources else covers:
         _restrict(path, _READ_ONLY)
 
@@ -78,12 +80,13 @@ def isolate(*, ipc: bool, network: bool) -> None:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     ended, alive = os.pipe()
     is_ready, ready = os.pipe()
+    fds = set(map(int, os.listdir("/proc/self/fd")))  # now: the new /proc does not know this process
     if procs.fork_for_exec() == 0:
-        _be_first(outer, ended, ready)
+        _be_first(outer, ended, fds - {ended})
     os.close(ready)
     os.read(is_ready, 1)
     if child := os.fork():
-        _stand_in(child, alive)
+        _stand_in(child, fds - {alive})
     for fd in (ended, alive, is_ready):
         os.close(fd)
     procs.die_with_parent(0)  # a parent outside of the namespace
@@ -97,23 +100,23 @@ def isolate(*, ipc: bool, network: bool) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _be_first(outer: int, ended: int, ready: int) -> Never:
+def _be_first(outer: int, ended: int, needless: Collection[int]) -> Never:
     """Reap orphans until the task and the rest of its process group have ended. The kernel then kills all others."""
     try:
         with suppress(OSError):  # else all tasks would have the same pids, and share files such as /tmp/out.$$
             most = int(procs.read("/proc/sys/kernel/pid_max"))
             _write("/proc/sys/kernel/ns_last_pid", str(1_000 + outer * _PID_STRIDE % (most - 2_000)))
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        _close_all_but(ended)
+        _close(needless)
         os.read(ended, 1)
         os.waitpid(0, 0)
     finally:
         os._exit(0)
 
 
-def _stand_in(child: int, alive: int) -> Never:
+def _stand_in(child: int, needless: Collection[int]) -> Never:
     """Wait for the task, and end in the same way."""
-    _close_all_but(alive)
+    _close(needless)
     while not (dead := os.waitpid(child, os.WNOHANG))[0]:
         # SIGTERM goes to this process group, which a program such as `timeout` leaves
         if signal.sigwait({signal.SIGCHLD, signal.SIGTERM}) == signal.SIGTERM and os.getpgid(child) == child:
@@ -127,11 +130,10 @@ def _stand_in(child: int, alive: int) -> Never:
     os._exit(code)
 
 
-def _close_all_but(fd: int) -> None:
-    for other in map(int, os.listdir("/proc/self/fd")):
-        if other != fd:
-            with suppress(OSError):  # the descriptor of the listing
-                os.close(other)
+def _close(fds: Collection[int]) -> None:
+    for fd in fds:
+        with suppress(OSError):  # closed already
+            os.close(fd)
 
 
 def _copy_ssh_settings() -> None:
@@ -145,8 +147,24 @@ def _copy_ssh_settings() -> None:
             _restrict(_SSH_SETTINGS, _READ_ONLY)
 
 
+def _open_directories(paths: Collection[str]) -> dict[str, int]:
+    fds = {}
+    for path in paths:
+        with suppress(FileNotFoundError, NotADirectoryError):  # the disk was full, or a task has left a link
+            fds[path] = os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    return fds
+
+
+def _show(fds: dict[str, int], *, umask: int) -> None:
+    umask = os.umask(umask)
+    for target, fd in fds.items():
+        os.makedirs(target, exist_ok=True)
+        _bind(fd, target)
+    os.umask(umask)
+
+
 def _bind(fd: int, target: str) -> None:
-    _mount(f"/proc/self/fd/{fd}", target, "", _BIND)
+    _mount(f"/proc/self/fd/{fd}", target, "", _BIND | _RECURSIVE)
     os.close(fd)
 
 

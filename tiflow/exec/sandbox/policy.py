@@ -59,6 +59,7 @@ class Policy(NamedTuple):
     no_network: bool = False
     missing: Collection[str] = ()  #: promises of the level that are not kept
     exposed: Collection[str] = ()  #: paths that should be hidden
+    in_tmp: Collection[str] = ()  #: needed directories that a private /tmp must show
 
     @property
     def has_tmp(self) -> bool:
@@ -109,9 +110,10 @@ def decide(wish: Wish, kernel: Kernel) -> Policy:
     promised = [one for level in levels[: levels.index(wish.level) + 1] for one in PROMISES[level]]
     missing = [one for one in promised + ["network"] * (wish.network == "none") if not kept[one]]
     in_user_namespace = mounts and not kernel.is_privileged
-    return Policy(
+    policy = Policy(
         wish.level, version, kernel.seccomp, hidden, mounts, in_user_namespace, pids, no_network, missing, exposed
     )
+    return policy._replace(in_tmp=sorted(path for path in wish.needed if path.startswith("/tmp/")))
 
 
 def measure(*, changes_user: bool) -> Kernel:
@@ -120,7 +122,7 @@ def measure(*, changes_user: bool) -> Kernel:
 
     def with_mounts() -> None:
         namespaces.create(with_user=not is_privileged)
-        namespaces.hide(["/etc"], {}, "")
+        namespaces.hide(["/etc"])
 
     def with_pids(*, network: bool) -> None:
         with_mounts()
