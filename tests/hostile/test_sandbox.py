@@ -234,6 +234,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
 def check(outcomes: dict[str, str], promised: set[str], row: str) -> None:
     """Without a sandbox, the attacks of root must succeed. That proves that they can."""
     wrong = {}
+    promised = promised if "files" in promised else promised - {"truncation"}  # it is about hidden files
     for name, error in outcomes.items():
         kind = name.partition(":")[0]
         if kind in promised and not error:

@@ -11,7 +11,7 @@ from tiflow.exec.sandbox import landlock, linux, namespaces, seccomp
 #: what each level adds to the one before it
 PROMISES = {
     "off": (),
-    "basic": ("files", "processes", "signals", "calls"),
+    "basic": ("files", "truncation", "processes", "signals", "calls"),
     "user": ("uid", "tmp"),
     "strict": ("namespaces",),
 }
@@ -98,6 +98,7 @@ def decide(wish: Wish, kernel: Kernel) -> Policy:
     no_network = wish.network == "none" and pids and kernel.network
     kept = {
         "files": not exposed or wish.has_own_uids,
+        "truncation": mounts or version >= landlock.ABI_TRUNCATE or wish.has_own_uids,
         "processes": bool(version) or pids or wish.has_own_uids,
         "signals": has_signals or pids,
         "calls": kernel.seccomp,
