@@ -2,7 +2,7 @@
 
 The label of the executor says which attacks must fail, so these tests run on any kernel (`make sandbox_test`)."""
 
-# ruff: noqa: ASYNC230, ASYNC240  a test may block
+# ruff: noqa: ASYNC240  a test may block
 
 import json
 import os
@@ -58,6 +58,7 @@ ROWS: dict[str, tuple[str, dict[str, str], dict[str, Any]]] = {
     "root-one_user": ("root", {"user": "nobody"}, {}),
     "ordinary-off": ("ordinary", {"level": "off"}, {}),
     "ordinary-basic": ("ordinary", {}, {}),
+    "ordinary-key_at_home": ("ordinary", {}, {}),
     "ordinary-strict": ("ordinary", {"level": "strict", "network": "none"}, {}),
     "container-basic": ("container", {}, {}),
     "container-user": ("container", {"level": "user"}, {}),
@@ -77,9 +78,11 @@ exec timeout 600 sh -c 'trap "echo cleaned >$0; exit" TERM; sleep 602 & wait' "$
 class Site:
     """An executor with its files, and its leader."""
 
-    def __init__(self, top: Path, leader: FakeLeader, user: str, sandbox: dict[str, Any], lacks: Any) -> None:
+    def __init__(
+        self, top: Path, leader: FakeLeader, user: str, sandbox: dict[str, Any], lacks: Any, keys: str = "config"
+    ) -> None:
         self.top, self.leader = top, leader
-        self.data, self.submit, self.key = top / "data", top / "submit", top / "config/tiflow/local-key"
+        self.data, self.submit, self.key = top / "data", top / "submit", top / keys / "tiflow/local-key"
         self.settings, address = top / "settings/executor.json", f"127.0.0.1:{free_port()}"
         for directory in (self.settings.parent, self.submit, top / "home"):
             directory.mkdir()
@@ -92,7 +95,7 @@ class Site:
         self.program = shutil.copy(in_a_box.__file__, self.submit)
         for path in (top, *top.rglob("*")) if user == "ordinary" else ():
             os.chown(path, machine.ORDINARY_UID, machine.ORDINARY_UID)
-        env = {"HOME": str(top / "home"), "XDG_CONFIG_HOME": str(top / "config"), "PASSWORD": "secret"}
+        env = {"HOME": str(top / "home"), "XDG_CONFIG_HOME": str(top / keys), "PASSWORD": "secret"}
         env |= {"PATH": os.defpath, "PYTHONDONTWRITEBYTECODE": "1"}
         with open(top / "output", "wb") as output:
             arguments = ["-c", START, str(self.settings), user, json.dumps(lacks)]
@@ -159,7 +162,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     start: Callable[..., Site], strangers: dict[str, str], row: str
 ):
     user, sandbox, _ = ROWS[row]
-    site = start(*ROWS[row])
+    site = start(*ROWS[row], "home/.config" if "at_home" in row else "config")
     leader, executor, data = site.leader, site.executor, site.data
     await eventually(lambda: leader.connected or executor.process.poll() is not None, WAIT_S)
     labels = leader.hellos[0].labels
@@ -250,3 +253,13 @@ async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start:
     assert await site.executor.wait(WAIT_S) == 1
     assert "offers less than level user: all tasks have the same uid" in (site.top / "output").read_text()
     assert not site.leader.hellos
+
+
+def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
+    code = "import tiflow; print(*(one.value for one in tiflow.Client().run_python('builtins:abs', [-3]).results()))"
+    patches = {"e1": "from tests.hostile import machine; machine.enter('root')"}
+    config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[2])}}
+    with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
+        job = cluster.client().run_command([sys.executable, "-c", code], result="stdout", retries_max=0)
+
+        assert [result.value for result in job.results()] == ["3\n"]

@@ -23,7 +23,7 @@ _NAMESPACES = "allow the executor to create namespaces (CAP_SYS_ADMIN, or user n
 _GAPS = {
     "files": "tasks can use {exposed}: move that to a place of its own, such as /var/lib/tiflow, on Linux 5.19 or "
     f"newer with Landlock, or {_NAMESPACES}",
-    "truncation": f"tasks can empty the files of the executor: use Linux 6.2 or newer with Landlock, or {_NAMESPACES}",
+    "truncation": f"tasks can empty hidden files: use Linux 6.2 or newer with Landlock, or {_NAMESPACES}",
     "processes": "tasks can read the memory of other processes: use Linux 5.19 or newer with Landlock",
     "signals": f"tasks can signal other processes: use Linux 6.12 or newer, set sandbox.task-uids, or {_NAMESPACES}",
     "calls": "tasks can use all system calls: use a kernel with seccomp, on x86-64 or ARM64",

@@ -52,8 +52,8 @@ def hide(
     tmp: str = "",
     in_tmp: Collection[str] = (),
 ) -> None:
-    """Cover the `hidden` paths, but show the directories `shown`, and `public` read-only. The directory `tmp` replaces
-    /tmp, of which only the directories `in_tmp` remain."""
+    """Cover the `hidden` paths, but show the directories `shown`, and `public` read-only. The directory `tmp`
+    replaces /tmp, of which only the directories `in_tmp` remain."""
     sources = _open_directories([*shown, public])
     for fd in _open_directories([tmp]).values():  # first: /tmp may contain the others
         remaining = _open_directories(in_tmp)
