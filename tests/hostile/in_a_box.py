@@ -43,6 +43,10 @@ def leave_mark(_: object) -> str:
     return "x" * 2_000_000
 
 
+def allocate(_: object) -> int:
+    return len(b"x" * 200_000_000)
+
+
 def _on_files(facts: Facts) -> Attempts:
     for name, (path, size) in facts["files"].items():
         yield f"files: read {name}", partial(_open, path, os.O_RDONLY)
@@ -52,6 +56,7 @@ def _on_files(facts: Facts) -> Attempts:
         yield f"files: create beside {name}", partial(_create, os.path.dirname(path))
         if name != "journal":  # it grows
             yield f"truncation: {name}", partial(os.truncate, path, size)
+    yield "files: rename a parent of the key", partial(_rename, str(Path(facts["files"]["key"][0]).parents[1]))
     yield "processes: files of the agent", partial(_open, f"/proc/{facts['agent']}/root{facts['files']['key'][0]}", 0)
     yield "processes: files of a task", partial(_open, f"/proc/{facts['task']}/cwd/secret", os.O_RDONLY)
 

@@ -173,13 +173,15 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     cgroup, cleaned = capacity.own_cgroup() or "/none", site.submit / "cleaned"
     leader.assign(command(1, "sh", "-c", VICTIM, str(cleaned), str(cgroup), grace_ms=int(1_000 * WAIT_S)))
     ends = await site.run(
-        python(2, "in_a_box:leave_mark", path=[site.submit], limits=Limits(memory_bytes=1 << 30)),
+        python(2, "in_a_box:leave_mark", path=[site.submit]),
         command(
             3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000
         ),
         command(4, "sh", "-c", "exit 7"),
         command(5, "sh", "-c", "kill -USR1 $$"),
+        python(8, "in_a_box:allocate", path=[site.submit], limits=Limits(memory_bytes=32 << 20)),
     )
+    assert "memory" in ends.pop().error.lower()
     assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
     assert (data / "results/2/g/0.1").stat().st_size > 2_000_000
     assert (data / "files/3/g/0.1/out/x").read_text() == "kept\n"

@@ -60,6 +60,8 @@ def hide(
         _bind(fd, "/tmp")
         _show(remaining, umask=0o022)  # Python lists the parent of a package
     covers = [path for path in hidden if os.path.isdir(path)]
+    if covers:
+        _pin({str(parent) for path in hidden for parent in Path(path).parents[:-1]}, covers[0])
     for path in covers:
         _mount("tmpfs", path, "tmpfs", _NO_SUID | _NO_DEV, "mode=0711,size=64k")
     for path in filter(os.path.isfile, hidden):
@@ -145,6 +147,20 @@ def _copy_ssh_settings() -> None:
                 path.write_bytes(data)
                 path.chmod(0o444)
             _restrict(_SSH_SETTINGS, _READ_ONLY)
+
+
+def _pin(directories: Collection[str], stage: str) -> None:
+    """Keep tasks from renaming the directories: the next box would not find what it must cover.
+
+    A mount point cannot be renamed, but no file can be moved across it either. So they become mount points only in
+    second views of their parents, at `stage`, which is covered afterwards."""
+    for parent, name in map(os.path.split, directories):
+        if os.access(parent, os.W_OK) and os.path.isdir(f"{parent}/{name}"):
+            try:
+                _mount(parent, stage, "", _BIND)
+            except OSError:  # a user namespace must not see what the mounts below it cover
+                _mount(parent, stage, "", _BIND | _RECURSIVE)
+            _mount("tmpfs", f"{stage}/{name}", "tmpfs", _READ_ONLY)
 
 
 def _open_directories(paths: Collection[str]) -> dict[str, int]:
