@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 RELEASES = ("bookworm", "trixie")
 CGROUPS = {
     "v2": "mount -t cgroup2 cgroup2 /sys/fs/cgroup",
+    # Debian 13 reports that it has no memory controller of version 1
     "v1": "mount -t tmpfs tmpfs /sys/fs/cgroup; for one in cpu memory pids; do "
     "mkdir /sys/fs/cgroup/$one; mount -t cgroup -o $one cgroup /sys/fs/cgroup/$one; done",
     "none": "true",

@@ -189,7 +189,8 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(
     await eventually(lambda: leader.ends(1) or (site.sleeper(601) and site.sleeper(602)), WAIT_S)
     assert not leader.ends(1)
 
-    victim, agent, (secret,) = site.sleeper(601), executor.process.pid, data.glob("work/*/*/secret")
+    victim, agent = site.sleeper(601), executor.process.pid
+    secret = Path(f"/proc/{victim}/cwd").readlink() / "secret"
     files = {
         "key": site.key,
         "settings": site.settings,
