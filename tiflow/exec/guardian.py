@@ -560,6 +560,8 @@ def main() -> None:
     gc.freeze()
     found = Cgroups(path, memory=bool(memory), threads_max=int(threads_max)) if path else None
     sandbox = Sandbox(Policy(*json.loads(policy)), TaskUser.named(user) if user else None, executor)
+    if user:  # its tasks could release the lock, or fill its file
+        sandbox.private.append(lock)
     guardian = Guardian(agent, found, sandbox)
     try:
         final_report = guardian.run()

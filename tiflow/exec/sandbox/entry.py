@@ -27,6 +27,7 @@ class Sandbox:
         """Restrict the guardian itself with what all its children inherit. `executor`: the pids of its processes.
         Raises OSError."""
         self._policy, self._user = policy, user
+        self.private: list[int] = []  #: further descriptors for `close`
         self._built: dict[str, tuple[float, list[int]]] = {}  #: by path of the box: time, descriptors; oldest first
         self._receiver, self._sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._is_per_box = policy.mounts or bool(policy.hidden)
@@ -88,6 +89,8 @@ class Sandbox:
         """Close all descriptors, in a child that has entered its box and executes no program."""
         for path in list(self._built):
             self._forget(path)
+        for fd in self.private:
+            os.close(fd)
         self._receiver.close()
         self._sender.close()
         if self._rules >= 0:

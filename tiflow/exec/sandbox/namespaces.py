@@ -1,6 +1,7 @@
 """Namespaces (see namespaces(7)). Functions change the calling process, which must have a single thread, and raise
 OSError. (bubblewrap could only start programs, but a worker process is a fork of the guardian.)"""
 
+import errno
 import fcntl
 import os
 import resource
@@ -174,6 +175,8 @@ def _open_directories(paths: Collection[str]) -> dict[str, int]:
 def _show(fds: dict[str, int], *, umask: int) -> None:
     umask = os.umask(umask)
     for target, fd in fds.items():
+        if os.path.realpath(target) != target:  # an earlier process of the box has put a link into its /tmp
+            raise OSError(errno.ELOOP, f"{target} is behind a symbolic link")
         os.makedirs(target, exist_ok=True)
         _bind(fd, target)
     os.umask(umask)
