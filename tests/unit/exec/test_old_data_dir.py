@@ -1,0 +1,37 @@
+"""An executor with `sandbox.user` takes over a data directory of 0.1.0, of which tasks owned three parts."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+START = """
+import sys
+from tiflow.exec import boxes, task_user
+from tiflow.exec.sandbox.policy import Policy
+
+uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
+print(boxes.Boxes(sys.argv[1], b"key", "", Policy("user"), range(uid, uid + 1)).take("task").exists)
+print(open(sys.argv[1] + "/results/1/main/0.1").read(), open(sys.argv[1] + "/files/1/main/0.1").read())
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_four_capabilities_are_enough_to_make_boxes_and_to_read_old_results():
+    with tempfile.TemporaryDirectory() as data_dir:  # tasks cannot enter the parents of `tmp_path`
+        for part in ("work", "results", "files"):
+            file = Path(data_dir, part, "1/main/0.1")
+            file.parent.mkdir(parents=True)
+            file.write_text(part)
+            for path in (file, *file.parents[:3]):
+                shutil.chown(path, "nobody")
+                path.chmod(0o700)
+
+        argv = ("setpriv", "--bounding-set=-all,+chown,+kill,+setgid,+setuid", sys.executable, "-c", START, data_dir)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+
+    assert done.stdout == "True\nresults files\n", done.stderr
