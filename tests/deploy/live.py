@@ -18,7 +18,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from tests.deploy.closed import check_keys_are_private, check_strangers_are_refused
+from tests.deploy.closed import (
+    HAS_LANDLOCK,
+    Executor,
+    check_keys_are_private,
+    check_strangers_are_refused,
+    check_tasks_are_apart,
+)
 from tests.deploy.engine import (
     COMPOSE,
     IMAGE,
@@ -40,6 +46,18 @@ DATA: Final = Path("/tmp/df/master")  #: data of the masters of docker-compose
 SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
 NEXT_IMAGE: Final = "dataflow:next"
 LOCAL_IMAGE: Final = "dataflow:local"  #: from `build-local`
+EXECUTOR: Final = Executor("executor-0", "/var/lib/tiflow/executor")
+#: the groups of the chart, and their values
+GROUPS: Final[Mapping[Executor, Mapping[str, str]]] = {
+    Executor("test-executor-0", "/data", group="default"): {},
+    Executor("test-executor-plain-0", "/data", "basic", "tiflow", "plain"): {
+        "taskUser": "",
+        "config": f"[sandbox]\nrequire = {json.dumps(HAS_LANDLOCK)}",
+    },
+    Executor("test-executor-uids-0", "/data", "user-without-tmp", "", "uids"): {
+        "config": '[sandbox]\nlevel = "user"\ntask-uids = "70000-99999"'
+    },
+}
 OVER_BASE_BYTES_MAX: Final = 200_000_000
 #: parts of error messages of pip and apt that mean that the network is not available
 NETWORK: Final = ("Could not connect", "Failed to fetch", "Max retries", "Read timed out", "Temporary failure")
@@ -188,12 +206,16 @@ def refuse_strangers(cluster: Cluster) -> None:
 
 
 def keep_keys_private(cluster: Cluster) -> None:
-    check_keys_are_private(cluster, "executor-0", "/tmp/df/executor")
+    check_keys_are_private(cluster, EXECUTOR)
     for job in (
         'type = "command"\nargv = ["sh", "-c", "! getent hosts mysql"]\nattempts = 1',
         'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
     ):
         cluster.tiflow("job", "run", "/dev/stdin", input=job)
+
+
+def keep_tasks_apart(cluster: Cluster) -> None:
+    check_tasks_are_apart(cluster, EXECUTOR)
 
 
 def call_from_the_host(cluster: Cluster) -> None:
@@ -274,16 +296,18 @@ def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
 def run_the_pods_of_the_chart(cluster: Cluster) -> None:
     cluster.stop()
     values = (
-        "executor.replicas=2,executor.slots=2,metadata.mysql.enabled=false,"
+        "executor.replicas=1,executor.slots=2,metadata.mysql.enabled=false,"
         "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1,chaosTestCase.workers=2"
     )
-    rendered = run(str(TOOLS / "helm4"), "template", "test", str(ENGINE / "helm/tiflow"), "--set", values)
+    groups = json.dumps({executor.group: group for executor, group in GROUPS.items() if group})
+    options = ("--set", values, "--set-json", f"executorGroups={groups}")
+    rendered = run(str(TOOLS / "helm4"), "template", "test", str(ENGINE / "helm/tiflow"), *options)
     if rendered.returncode != 0:
         raise Failed(rendered.stderr)
     services = Manifests(rendered.stdout).to_compose(PODS)
     (PODS / "pods.yaml").write_text(json.dumps(services))
     cluster.start(PODS / "pods.yaml", [f"test-server-master-{number}" for number in range(3)])
-    until("both executors", lambda: len(cluster.executors()) == 2)
+    until("all executors", lambda: len(cluster.executors()) == len(GROUPS))
     for pod in ("test-test", "test-chaos-test-case"):
         cluster.compose("run", "--rm", "-T", "--use-aliases", pod)
 
@@ -291,14 +315,16 @@ def run_the_pods_of_the_chart(cluster: Cluster) -> None:
 def keep_the_chart_closed(cluster: Cluster) -> None:
     master = "test-server-master-0.test-server-master.default.svc"
     check_strangers_are_refused(cluster, "test-executor-0", master, "/keys/ca.crt")
-    check_keys_are_private(cluster, "test-executor-0", "/data")
+    for executor in GROUPS:
+        check_keys_are_private(cluster, executor)
+        check_tasks_are_apart(cluster, executor)
 
 
 def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
     """Like `helm uninstall` and `helm install`, with a lost volume of an executor."""
     token = cluster.tiflow("token", "create", "ada", "--role", "viewer").strip()
     cluster.compose("down")
-    for path in (PODS / "test-executor-1/data").iterdir():
+    for path in (PODS / "test-executor-uids-0/data").iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     cluster.compose("up", "--detach", "--wait")  # an executor is healthy only with a certificate
     cluster.compose("run", "--rm", "-T", "test-test")
@@ -310,6 +336,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         deploy_cluster,
         refuse_strangers,
         keep_keys_private,
+        keep_tasks_apart,
         call_from_the_host,
         read_results_outside_the_network,
         kill_leader,

@@ -94,6 +94,7 @@ class Manifests:
                 re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], one) for one in container["args"]
             ],
             "environment": environment,
+            "working_dir": container.get("workingDir", ""),
             "user": f"{user['runAsUser']}:{user['runAsGroup']}",
             "read_only": container["securityContext"]["readOnlyRootFilesystem"],
             "cap_drop": container["securityContext"]["capabilities"]["drop"],

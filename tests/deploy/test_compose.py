@@ -70,7 +70,8 @@ def test_executors_share_no_keys_and_no_data_with_masters_or_each_other(monkeypa
     master = services["server-master-2"]
     assert mounts(master)["/tmp/df/master"] == "/srv/tiflow/3"
     for name in ("executor-0", "executor-1", "executor-2"):
-        own = {"/config": str(COMPOSE / "config"), "/keys": f"keys-{name}", "/tmp/df/executor": ""}
+        own = {"/config": str(COMPOSE / "config"), "/keys": f"keys-{name}", "/var/lib/tiflow/executor": ""}
+        assert "--data-dir=/var/lib/tiflow/executor" in services[name]["entrypoint"]
         assert mounts(services[name]) == own
         assert f"--tokens={name}:join:/keys/{name}.token" in master["entrypoint"]
 

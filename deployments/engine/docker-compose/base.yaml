@@ -73,8 +73,16 @@ services:
 
   executor:
     extends: process
-    entrypoint: [/tiflow, executor, --config=/config/executor.toml, --sandbox-user=tiflow-task, --ca-path=/keys/ca.pem, --token-file=/keys/token]
+    entrypoint:
+      - /tiflow
+      - executor
+      - --config=/config/executor.toml
+      # not below /tmp, where it could not be hidden from tasks (docs/sandbox.md)
+      - --data-dir=/var/lib/tiflow/executor
+      - --sandbox-user=tiflow-task
+      - --ca-path=/keys/ca.pem
+      - --token-file=/keys/token
     # To run tasks as the user tiflow-task. Docker gives capabilities only to root. Tasks have none.
     user: "0:0"
     cap_add: [CHOWN, KILL, SETGID, SETUID]
-    volumes: ["./config:/config:ro", "/tmp/df/executor"]
+    volumes: ["./config:/config:ro", "/var/lib/tiflow/executor"]

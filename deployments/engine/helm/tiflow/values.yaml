@@ -117,8 +117,8 @@ executor:
   # Tasks that run at the same time. 0: number of cores of the container
   slots: 0
   # User of the image that runs the tasks. The executor then runs as root with four capabilities, which the Pod Security
-  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor and can read its key
-  # and the join token. Tasks also need "" to read the tokens of a service account, as for AWS or Azure.
+  # Standard "baseline" allows. For "restricted", use "": tasks run as the user of the executor, in the weaker sandbox
+  # "basic". Tasks also need "" to read the tokens of a service account, as for AWS or Azure.
   taskUser: tiflow-task
   # Labels by which jobs select executors. Values are texts without commas; quote numbers. The chart adds group=NAME.
   labels: {}
@@ -128,8 +128,8 @@ executor:
   # Tasks inherit the variables of extraEnv, those of envFrom with a prefix, and these names or patterns, such as AWS_*.
   # For the AWS_* of a service account, see taskUser.
   passEnv: []
-  # Additional settings (TOML, see conf/executor.toml). The chart sets addresses, join, data-dir, slots,
-  # drain-timeout and [security].
+  # Additional settings (TOML, see conf/executor.toml), such as [sandbox]. The chart sets addresses, join, data-dir,
+  # slots, drain-timeout and [security].
   config: ""
   logLevel: info
   storage:

@@ -65,6 +65,15 @@ container:
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
     # for tasks that submit jobs
     - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
+  {{- if not $group.taskUser }}
+    {{- /* in the image, both are /data, which then could not be hidden from tasks (docs/sandbox.md) */}}
+    {{- $hasHome := false }}
+    {{- range $group.extraEnv }}{{ if eq .name "HOME" }}{{ $hasHome = true }}{{ end }}{{ end }}
+    {{- if not $hasHome }}
+    - {name: HOME, value: /tmp}
+    {{- end }}
+  workingDir: /
+  {{- end }}
   ports:
     - {name: grpc, containerPort: 10241, protocol: TCP}
     {{- if .Values.serviceMonitor.executors }}
