@@ -1,6 +1,7 @@
 """Each process of a task runs in a box: a directory, which is all that it can use of the data directory, and a uid.
 
-A box has one process at a time. If that leaves it as it was, it is used again, which saves building its sandbox.
+A box has one process at a time. If that leaves it as it was, and tasks share their uid, it is used again, which saves
+building its sandbox.
 """
 
 import asyncio
@@ -143,7 +144,8 @@ class Boxes:
 
     def release(self, box: Box, *, may_run: bool = False) -> None:
         """Take a box back. `may_run`: whether a killed process may still hang in it."""
-        if box.close() and not may_run and len(self._free) < FREE_MAX:
+        # with its uid, the next task would get the files that this one has left elsewhere
+        if box.close() and not may_run and len(self._uids) == 1 and len(self._free) < FREE_MAX:
             box.is_reused = True
             self._free.append(box)
             return

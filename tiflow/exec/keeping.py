@@ -43,7 +43,7 @@ def keep_result(box: str, task: Task, result: Result | None) -> None:
         if result.url:
             layout.mark_shared(data_dir, task.job_uid)
         else:
-            _move(layout.new_result(box, task.number, task.attempt), layout.result_path(data_dir, *task))
+            _move(layout.new_result(box, task.number, task.attempt), layout.result_path(data_dir, *task), 0)
     except OSError as error:
         raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from None
 
@@ -52,7 +52,7 @@ def keep_files(box: str, task: Task) -> None:
     """Also sync the directories: nothing could tell after a power cut that the files are missing."""
     target = layout.files_path(layout.data_dir_of(box), *task)
     try:
-        _move(layout.new_files(box, task.number, task.attempt), target)
+        _move(layout.new_files(box, task.number, task.attempt), target, ENTRIES_MAX)
         for parent in PurePath(target).parents[:3]:  # those that may be new
             sync_directory(parent)
     except OSError as error:
@@ -75,12 +75,12 @@ def keep_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> l
     return kept
 
 
-def _move(source: str, target: str) -> None:
+def _move(source: str, target: str, entries_max: int) -> None:
     try:
         status = os.lstat(source)
     except FileNotFoundError:
         if os.lstat(target).st_uid != os.geteuid():  # the agent has died after it had moved it
-            task_user.take(target, ENTRIES_MAX)
+            task_user.take(target, entries_max)
         return
     os.makedirs(os.path.dirname(target), exist_ok=True)
     is_foreign = status.st_uid != os.geteuid() or task_user.is_set_up()
@@ -96,4 +96,4 @@ def _move(source: str, target: str) -> None:
             os.unlink(target)
         os.rename(source, target)
     if is_foreign:
-        task_user.take(target, ENTRIES_MAX)
+        task_user.take(target, entries_max)

@@ -7,7 +7,6 @@ one: the agent adds the name and attempt from the leader's assignment.
 
 import asyncio
 import signal
-import socket
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
@@ -17,7 +16,7 @@ import structlog
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
-from tiflow.exec import member_protocol
+from tiflow.exec import member_protocol, procs
 from tiflow.exec.actions import Run
 from tiflow.exec.boxes import Boxes
 from tiflow.exec.command_slot import CommandSlot
@@ -63,7 +62,7 @@ class MemberSlot(CommandSlot):
 
     def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
         super().__init__(token, run, started, boxes, log_bytes_max)
-        self.sock, member_end = socket.socketpair()
+        self.sock, member_end = procs.socket_to_task()
         self.child_fds.append(member_end.detach())
         self.link: Link | None = None
         self.end: member_protocol.End | None = None  #: the outcome that it has sent

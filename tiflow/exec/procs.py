@@ -6,6 +6,7 @@ import ctypes
 import os
 import resource
 import signal
+import socket
 import struct
 import sys
 import time
@@ -16,6 +17,7 @@ from typing import Never
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 TFD_TIMER_ABSTIME = 1
+SO_PASSRIGHTS = 83
 F_ADD_SEALS = 1033
 F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
 
@@ -92,6 +94,15 @@ def fork_for_exec() -> int:
     if pid < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return pid
+
+
+def socket_to_task() -> tuple[socket.socket, socket.socket]:
+    """Return the ends of a socket for the agent and for a task. Since Linux 6.16 the task cannot send descriptors
+    through it: to close a lingering connection would block the agent."""
+    ours, theirs = socket.socketpair()
+    with contextlib.suppress(OSError):
+        ours.setsockopt(socket.SOL_SOCKET, SO_PASSRIGHTS, 0)
+    return ours, theirs
 
 
 def become_subreaper() -> None:

@@ -85,7 +85,7 @@ class WorkerProcess:
         self._logged_index = -1  #: task whose logs are open; -1: none
         self._last_line = LastLine()  #: of that task
         self._sending: asyncio.Task[None] | None = None
-        self.sock, process_end = socket.socketpair()
+        self.sock, process_end = procs.socket_to_task()
         self.sock.setblocking(False)
         memory_fd = memory_file("tiflow-worker")
         os.ftruncate(memory_fd, worker.SHARED_BYTES)

@@ -78,6 +78,8 @@ class Sandbox:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
         if self._user is not None:
             self._user.become(box["uid"])
+            if policy.seccomp and box["uid"] != self._user.uid:  # tasks with their own uids may be hostile
+                seccomp.refuse(seccomp.BLOCKING)
         elif self._drops_capabilities:
             linux.keep_capabilities(self._capabilities)
         if policy.landlock:

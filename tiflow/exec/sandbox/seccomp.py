@@ -1,4 +1,4 @@
-"""Filters that refuse system calls with EPERM (see seccomp(2)). They are inherited, and cannot be removed."""
+"""Filters that refuse system calls (see seccomp(2)). They are inherited, and cannot be removed."""
 
 import ctypes
 import errno
@@ -28,6 +28,10 @@ _NUMBERS = {
     "fspick": (433,) * 4,
     "mount_setattr": (442,) * 4,
     "open_tree_attr": (467,) * 4,
+    "io_uring_setup": (425,) * 4,
+    "splice": (275, 313, 76, 340),
+    "sendfile": (40, 187, 71, 187),
+    "sendfile64": (40, 239, 71, 239),
     "mount": (165, 21, 40, 21),
     "umount": (166, 22, 39, 22),
     "umount2": (166, 52, 39, 52),
@@ -40,13 +44,17 @@ _NUMBERS = {
 }
 MOUNTING = ("mount", "umount", "umount2", "pivot_root")  #: needed to build a box, and refused by Landlock, too
 _SIGNALING = ("kill", "tkill", "tgkill", "rt_sigqueueinfo", "rt_tgsigqueueinfo")  #: their first argument is a pid
-DANGEROUS = tuple(name for name in _NUMBERS if name not in (*MOUNTING, *_SIGNALING))
+#: These lock a pipe while they wait, which would block the agent when it reads the output of the task. They fail with
+#: EINVAL, after which programs read and write instead.
+BLOCKING = ("io_uring_setup", "splice", "sendfile", "sendfile64")
+DANGEROUS = tuple(name for name in _NUMBERS if name not in (*MOUNTING, *_SIGNALING, *BLOCKING))
 
 _SECCOMP = {"x86_64": 317, "aarch64": 277}
 _SET_MODE_FILTER = 1
 _SPEC_ALLOW = 1 << 2  #: without it, older kernels slow the process down
 _LOAD, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 _ALLOW, _REFUSE = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x00050000 | errno.EPERM)
+_UNSUPPORTED = (_RETURN, 0, 0, 0x00050000 | errno.EINVAL)
 _CALL_AT, _ARCHITECTURE_AT, _ARGUMENT_AT = 0, 4, 16  #: offsets in struct seccomp_data
 _X32 = 0x40000000  #: calls of this ABI have further numbers
 
@@ -71,7 +79,7 @@ def refuse(calls: Collection[str], protected: Collection[int] = ()) -> None:
 def _steps(column: int, calls: Collection[str], targets: list[int]) -> Iterator[_Step]:
     yield from ((_LOAD, 0, 0, _CALL_AT), (_IF_AT_LEAST, 0, 1, _X32), _REFUSE)
     for name in calls:
-        yield from ((_IF_EQUAL, 0, 1, _NUMBERS[name][column]), _REFUSE)
+        yield from ((_IF_EQUAL, 0, 1, _NUMBERS[name][column]), _UNSUPPORTED if name in BLOCKING else _REFUSE)
     if targets:
         for at, name in enumerate(_SIGNALING):
             yield _IF_EQUAL, len(_SIGNALING) - at, 0, _NUMBERS[name][column]
