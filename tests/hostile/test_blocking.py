@@ -2,6 +2,8 @@
 
 import errno
 import os
+from contextlib import ExitStack
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -19,9 +21,11 @@ except OSError as error: raise SystemExit(f"errno {error.errno}")
 
 
 def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
-    cluster = Cluster(masters=1, executors=1, executor_config={"sandbox": {"level": "user"}})
-    cluster.directory.chmod(0o755)
-    with cluster:
+    settings = {"sandbox": {"level": "user"}}
+    # not in /tmp: the way to a box there is a part of its private /tmp, so that it is never reused anyway
+    with TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
+        os.chmod(directory, 0o755)
+        cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
         client = cluster.client()
         uids = client.run_command(["id", "-u"], count=3, result="stdout").results()
         (spliced,) = client.run_python("builtins:exec", [SPLICE], retries_max=0).results(outcomes=True)
