@@ -31,10 +31,11 @@ def main(readme: str, version: str) -> None:
         try:
             assert cluster.stdout is not None
             assert any("The cluster is ready" in line for line in cluster.stdout), "`tiflow dev` has ended"
-            squares, sizes, jobs = map(shell, commands)
+            squares, sizes, jobs, status = map(shell, commands)
             assert squares.strip() == str([x * x for x in range(10)]), squares
             assert re.search(r"\d[KMG]\s+/usr/lib/python3", sizes), sizes
             assert "Finished" in jobs, jobs
+            assert "2 alive" in status, status
             with urlopen("http://127.0.0.1:10250/") as dashboard:
                 assert b"<html" in dashboard.read()
         finally:
