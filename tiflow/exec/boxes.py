@@ -8,7 +8,6 @@ import asyncio
 import itertools
 import os
 import re
-import shutil
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,6 +19,7 @@ from tiflow.exec.actions import Run
 from tiflow.exec.guardian_protocol import Message
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.exec.trees import remove_tree
+from tiflow.security.files import write_file
 from tiflow.security.signed import task_token
 
 FREE_MAX = 48
@@ -181,8 +181,8 @@ class Boxes:
         copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
         with suppress(OSError):
             if (current := Path(self._ca_path).read_bytes()) != self._ca:
-                os.chmod(shutil.copyfile(self._ca_path, f"{copy}.new"), 0o644)
-                os.replace(f"{copy}.new", copy)
+                write_file(Path(copy), current, mode=0o644)
+                os.chmod(copy, 0o644)  # whatever the umask
                 self._ca = current
         return {"TIFLOW_CA_PATH": copy}
 

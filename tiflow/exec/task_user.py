@@ -57,7 +57,7 @@ class TaskUser(NamedTuple):
             os.umask(0o002)  # later tasks have other uids, and must be able to continue with its files
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(uid, uid, uid)
-        linux.keep_capabilities(0)  # the kernel drops them by itself only if the previous user was root
+        linux.keep_capabilities(0)  # the kernel drops them only if the previous user was root
         linux.forbid_new_privileges()
         # a change of the user resets both of these; the first gives access to /proc/self
         linux.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
@@ -181,7 +181,13 @@ def _divide(data_dir: str) -> None:
     for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):
         with contextlib.suppress(OSError):  # missing, or with a path that is too long
             status = os.lstat(path)
-            if status.st_uid != os.geteuid():  # tasks of earlier releases owned their results and files
+            # tasks of earlier releases owned their results and files. `take` begins at the top, so a mark tells
+            # whether it has finished
+            mark = f"{path}.converting"
+            if status.st_uid != os.geteuid() or os.path.exists(mark):
+                with contextlib.suppress(OSError):  # a full disk
+                    os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
                 take(path)
+                os.unlink(mark)
             elif status.st_mode & 0o077:
                 os.chmod(path, status.st_mode & 0o700)

@@ -17,7 +17,7 @@ LOG_BYTES_MAX = 256 << 10
 
 
 class Snapshot(Struct, frozen=True):
-    """The cluster at one time. None means unknown."""
+    """A view of the cluster. None means unknown."""
 
     overview: ClusterOverview | None = None
     jobs: tuple[JobInfo, ...] | None = None  #: the newest of each active state, of the failed ones, and of all

@@ -1,0 +1,36 @@
+"""What the agent does about the files and sockets of tasks."""
+
+import os
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from tiflow.exec import procs, task_user
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_an_interrupted_conversion_of_the_data_directory_is_continued(tmp_path: Path, monkeypatch):
+    (old := tmp_path / "results" / "7").mkdir(parents=True)
+    for path in (old, old.parent):
+        os.chown(path, 65_534, -1)
+
+    with monkeypatch.context() as killed:
+        killed.setattr(os, "scandir", sys.exit)
+        with pytest.raises(SystemExit):
+            task_user._divide(str(tmp_path))
+    task_user._divide(str(tmp_path))
+
+    assert (old.stat().st_uid, os.listdir(tmp_path)) == (0, ["results"])
+
+
+def test_a_task_cannot_send_descriptors_to_the_agent():
+    ours, theirs = procs.socket_to_task()
+    with ours, theirs:
+        try:
+            ours.getsockopt(socket.SOL_SOCKET, procs.SO_PASSRIGHTS)
+        except OSError:
+            pytest.skip("needs Linux 6.16")
+        with pytest.raises(PermissionError):
+            socket.send_fds(theirs, [b"."], [theirs.fileno()])
