@@ -23,6 +23,9 @@ class Assignment(Struct, frozen=True):
     tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     secrets: dict[str, str] = {}  #: values of `spec.secrets`, by variable
+    project: str = ""
+    is_ready: bool = True  #: whether the tasks can start; see `preparing`
+    blob_dir: str = ""  #: directory in which tasks can read the blobs of `spec.attachments`, by their SHA-256
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

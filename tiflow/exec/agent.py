@@ -213,6 +213,23 @@ class Agent:
         is_new, self.unhealthy = bool(problem and not self.unhealthy), problem
         return actions + (self._release_waiting() if is_new else self._fill(now))
 
+    # ---- preparation of assignments that are not ready
+
+    def prepared(self, assignment: Assignment, now: float) -> list[Action]:
+        """Replace an assignment by one that is ready."""
+        actions = self._check_lease(now)
+        if (placement := self._placements.get(assignment.placement)) is not None:
+            placement.assignment, placement.assigned_at = assignment, now
+        return actions + self._fill(now)
+
+    def not_prepared(self, placement_id: int, error: str, *, final: bool) -> None:
+        """Fail the tasks of an assignment that cannot become ready."""
+        if (placement := self._placements.pop(placement_id, None)) is not None:
+            for start, stop in placement.waiting:
+                self.outbox.ended(
+                    placement_id, start, stop, "failed", error=error, exit_code=NOT_STARTED, final=final
+                )
+
     # ---- events of the slots; `used`: cpu_us of all the tasks together, memory_bytes of the largest
 
     def succeeded(
@@ -412,6 +429,14 @@ class Agent:
         """Return the placements that have unfinished tasks or reports that are not committed yet."""
         return list(dict.fromkeys([*self._placements, *self.outbox.placements()]))
 
+    def assignments(self) -> list[Assignment]:
+        """Return the assignments that have unfinished tasks."""
+        return [placement.assignment for placement in self._placements.values()]
+
+    def has(self, placement_id: int) -> bool:
+        """Whether a placement has unfinished tasks."""
+        return placement_id in self._placements
+
     def jobs(self) -> set[int]:
         """Return the uids of the jobs that have unfinished tasks here."""
         waiting = {placement.assignment.job_uid for placement in self._placements.values()}
@@ -446,7 +471,7 @@ class Agent:
         if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
             return []
         actions: list[Action] = []
-        waiting = (placement for placement in self._placements.values() if placement.waiting)
+        waiting = (one for one in self._placements.values() if one.waiting and one.assignment.is_ready)
         placement = next(waiting, None)
         if placement is None:
             return actions

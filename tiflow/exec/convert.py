@@ -8,6 +8,7 @@ from msgspec import Raw, msgpack
 from tiflow.errors import InvalidArgument
 from tiflow.exec.actions import Assignment
 from tiflow.exec.outbox import Batch, Report
+from tiflow.exec.preparing import needs_preparation
 from tiflow.exec.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import GroupSpec
@@ -46,6 +47,8 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         secrets=dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
         if spec.secrets
         else {},
+        project=message.project,
+        is_ready=not needs_preparation(spec),
     )
 
 

@@ -41,6 +41,7 @@ from tiflow.values import parse_address
 if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
     from tiflow.exec.gate import Gate
     from tiflow.exec.joining import Enrollment
+    from tiflow.exec.preparing import Step
     from tiflow.exec.runner import Runner
     from tiflow.exec.session import Session
     from tiflow.exec.worker import Settings
@@ -207,7 +208,8 @@ async def _serve(
     connections = Connections(credentials, (config.addr, config.advertise_addr))
     gate = Gate(uid, key, connections, is_insecure=config.security.insecure)
     boxes = Boxes(data_dir, key, tls.ca_path if tls else "", sandbox.policy, sandbox.uids, config.env)
-    runner = Runner(agent, guardian, journal, settings, members, boxes)
+    steps: list[Step] = []
+    runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
     )

@@ -13,7 +13,7 @@ import structlog
 from tiflow import shared_store
 from tiflow.errors import InvalidArgument
 from tiflow.exec import capacity, keeping, layout, member_protocol, procs, task_user
-from tiflow.exec.actions import Action, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.actions import Action, Assignment, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
 from tiflow.exec.attempts import AttemptStore
@@ -25,6 +25,7 @@ from tiflow.exec.histories import Histories
 from tiflow.exec.journal import Journal
 from tiflow.exec.members import Members, MemberSlot
 from tiflow.exec.outbox import Used
+from tiflow.exec.preparing import Preparer, Step
 from tiflow.exec.recent_output import RecentOutput
 from tiflow.exec.results import ResultTooLarge
 from tiflow.exec.verdicts import describe_end
@@ -56,7 +57,9 @@ class Runner:
         settings: Settings,
         members: Members,
         boxes: Boxes,
+        steps: Sequence[Step] = (),
     ) -> None:
+        self._preparer = Preparer(steps, self._prepared, self._not_prepared)
         self._boxes = boxes
         self.agent = agent
         self.members = members
@@ -89,6 +92,21 @@ class Runner:
     def attach(self, on_death: Callable[[], None]) -> None:
         self._guardian.attach(self._child_ended, on_death)
 
+    def assign(self, assignments: Sequence[Assignment]) -> None:
+        """Accept placements, and prepare those that are not ready."""
+        new = [one for one in assignments if not (one.is_ready or self.agent.has(one.placement))]
+        self.do(self.agent.assign(assignments, now()))
+        for assignment in new:
+            if self.agent.has(assignment.placement):
+                self._preparer.begin(assignment)
+
+    def _prepared(self, assignment: Assignment) -> None:
+        self.do(self.agent.prepared(assignment, now()))
+
+    def _not_prepared(self, placement: int, error: str, final: bool) -> None:
+        self.agent.not_prepared(placement, error, final=final)
+        self.do(())
+
     def do(self, actions: Iterable[Action]) -> None:
         """Perform actions of the agent, in order."""
         self._guardian.renew(self.agent.lease_until)  # before any task starts
@@ -110,6 +128,7 @@ class Runner:
                 case KillAll():
                     self._killed.clear()
                     self._killing = asyncio.get_running_loop().create_task(self._kill_all())
+        self._preparer.cancel_unless(self.agent.has)
         self._journal.keep(self.agent.outbox)  # before the reports are sent, and with one write for all actions
         if self.agent.ended:
             self.ended_attempts.add(self.cluster.get("TIFLOW_CLUSTER_ID", ""), self.agent.ended, now())
@@ -222,6 +241,7 @@ class Runner:
         """Kill all children."""
         if self._timer is not None:
             self._timer.cancel()
+        self._preparer.cancel_unless(lambda _: False)
         await self._guardian.kill_all()
         self._forget_children()
         await self.ended_attempts.close()

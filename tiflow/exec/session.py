@@ -567,7 +567,7 @@ class Session:
                 log.error("assignment_rejected", job=message.job_id, reason=str(error))
                 text = f"the executor cannot accept this assignment: {error}"
                 self._agent.refuse(message.placement, message.start, message.stop, text)
-        self._runner.do(self._agent.assign(assignments, now()))
+        self._runner.assign(assignments)
 
     def _check_term(self, term: int) -> None:
         """Disconnect from a stale leader: a newer one may have made other decisions."""

@@ -242,6 +242,9 @@ def assignment(
     spec = group_spec(job, group)
     if job.spec.framework:
         spec = replace(spec, secrets=secret_sources(job, group))
+    if spec.attachments:
+        needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
+        spec = replace(spec, attachments=needed)
     full = (1 << (placement.stop - placement.start)) - 1
     message = pb.Assignment(
         placement=placement.id,
@@ -251,11 +254,11 @@ def assignment(
         start=placement.start,
         stop=placement.stop,
         attempt=placement.attempt,
+        project=job.spec.project,
     )
     if placement.attempt == 1 and is_small(spec):
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.secrets:
-        message.project = job.spec.project
         message.secrets.update(reveal(job, spec.secrets, executor))
     if spec.items:
         message.items = items_slice(spec.items, placement.start, placement.stop)

@@ -48,6 +48,9 @@ OUTPUTS_MAX = 100
 SECRETS_MAX = 32  #: per group
 SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
+INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
+BLOB_BYTES_MAX = 1 << 40
+ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
 
 
@@ -229,6 +232,27 @@ class Limits(Record, frozen=True):
     nice: Annotated[int, Between(0, 19)] = 0
 
 
+class Blob(NamedTuple):
+    """Data in the stores of the cluster, which is not in the log (`tiflow.store`). Each project has its own blobs."""
+
+    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
+    size_bytes: Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)]
+
+
+class Attachment(Record, frozen=True, array_like=True):
+    """A blob that tasks of a group need. Their executor fetches it before they start."""
+
+    blob: Blob
+    #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop)
+    role: Annotated[str, OneOf(("value", "items"))] = "value"
+    start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
+    stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0  #: 0: all tasks need it
+
+    def is_for(self, start: int, stop: int) -> bool:
+        """Whether one of the tasks [start, stop) needs the blob."""
+        return not self.stop or (self.start < stop and start < self.stop)
+
+
 class GroupSpec(Record, frozen=True):
     """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
 
@@ -257,6 +281,7 @@ class GroupSpec(Record, frozen=True):
     items_file: str = ""  #: absolute path of a file whose lines are the items; also read later
     #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
     secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
+    attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
 
     @property
     def items_from(self) -> str:

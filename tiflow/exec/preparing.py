@@ -1,0 +1,63 @@
+"""Gets all that the tasks of an assignment need before they start. Meanwhile their slots run other tasks."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
+
+import structlog
+from msgspec.structs import replace
+
+from tiflow.errors import TiflowError
+from tiflow.exec.actions import Assignment
+from tiflow.spec.failures import CannotRun, cut
+from tiflow.spec.model import GroupSpec
+
+#: Returns the assignment with what the step has got. Raises CannotRun if a retry would not help, else OSError or
+#: TiflowError. It is canceled if the tasks are revoked.
+Step: TypeAlias = Callable[[Assignment], Awaitable[Assignment]]
+
+log = structlog.get_logger()
+
+
+def needs_preparation(spec: GroupSpec) -> bool:
+    return bool(spec.attachments)
+
+
+class Preparer:
+    """Runs `steps` in order for each assignment, and then calls `on_ready` or `on_error(placement, error, final)`."""
+
+    def __init__(
+        self,
+        steps: Sequence[Step],
+        on_ready: Callable[[Assignment], None],
+        on_error: Callable[[int, str, bool], None],
+    ) -> None:
+        self._steps, self._on_ready, self._on_error = steps, on_ready, on_error
+        self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
+
+    def begin(self, assignment: Assignment) -> None:
+        if assignment.placement not in self._running:
+            self._running[assignment.placement] = asyncio.create_task(self._prepare(assignment))
+
+    def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
+        """Stop preparing the placements that are no longer needed."""
+        if self._running:
+            for placement in [one for one in self._running if not is_needed(one)]:
+                self._running.pop(placement).cancel()
+
+    async def _prepare(self, assignment: Assignment) -> None:
+        error: Exception | None = None
+        try:
+            for step in self._steps:
+                assignment = await step(assignment)
+        except (CannotRun, OSError, TiflowError) as problem:
+            error = problem
+        except Exception as bug:  # it must not leave the tasks waiting forever
+            log.exception("preparation_failed", job=assignment.job_id)
+            error = bug
+        if self._running.get(assignment.placement) is asyncio.current_task():
+            del self._running[assignment.placement]
+            if error is None:
+                self._on_ready(replace(assignment, is_ready=True))
+            else:
+                self._on_error(assignment.placement, cut(str(error)), isinstance(error, CannotRun))
