@@ -45,6 +45,7 @@ __all__ = [
     "FailedPrecondition",
     "Finding",
     "GroupProgress",
+    "Handle",
     "HoldInfo",
     "Internal",
     "InvalidArgument",

@@ -34,11 +34,13 @@ ALLOWED = {
     "viewer": "List(Jobs|Tasks|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
-    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient",
+    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
+    "|(Keep|Find|Read|Write)Blobs|RenewLeases",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
     "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
-    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|FindMember|IssueCertificate",
+    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|FindMember|IssueCertificate"
+    "|(Find|Read|Report)Blobs",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
     "master": ".*",

@@ -85,6 +85,8 @@ class Client:
         """Submit a job from a description, for example from a job file."""
     async def check(self, spec: JobSpec, *, project: str = "") -> JobInfo:
         """Check a job like `submit`, but do not submit it."""
+    async def put(self, value: T, *, project: str = "") -> Handle[T]:
+        """Store a value in the cluster, and return a handle that tasks accept in its place."""
     async def clone(self, id: str, *, new_id: str = "") -> JobHandle:
         """Submit a job again, with the same description and items."""
     async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:

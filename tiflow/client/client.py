@@ -43,19 +43,23 @@ from tiflow.rpc.tls import Tls
 from tiflow.security.principal import UNVERIFIED
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.items import items_count, items_encode
-from tiflow.spec.model import MASTER_GROUP, JobSpec, Python, Work, advertised
+from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
 from tiflow.spec.views import JobInfo
 from tiflow.startup import Deferred
 from tiflow.values import parse_addresses
 
 if TYPE_CHECKING:
-    from tiflow.client import submission
+    from tiflow.client import handles, shipping, submission
+    from tiflow.client.handles import Handle
     from tiflow.client.pool import PoolExecutor
+    from tiflow.client.uploads import Upload
     from tiflow.spec import job_file, sources
     from tiflow.spec.python import reducers
 else:  # most commands do not need them
     submission = Deferred("tiflow.client.submission")
+    handles = Deferred("tiflow.client.handles")
+    shipping = Deferred("tiflow.client.shipping")
     job_file = Deferred("tiflow.spec.job_file")
     sources = Deferred("tiflow.spec.sources")
     reducers = Deferred("tiflow.spec.python.reducers")
@@ -154,10 +158,13 @@ class Client(JobMethods):
             self._clock,
             lambda id, uid: JobHandle(self, id, uid, _is_awaited=True),
             self.project,
+            self._new_upload,
         )
 
     def close(self) -> None:
-        """Close all connections."""
+        """Close all connections, and release the values of `put`."""
+        if "_own_blobs" in vars(self):
+            self._blobs.close()
         self._masters.close()
         self._executors.close()
 
@@ -203,13 +210,16 @@ class Client(JobMethods):
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
         spec = sources.with_items(in_project(spec, project, self.project))
-        while not spec.id:
-            with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
-                return self._submit(replace(spec, id=ids.new_id(self._rng, self._clock.now_ms())), from_job)
-        return self._submit(spec, from_job)
+        return self._ship_and_submit(spec, self._new_upload(spec.project), from_job)
+
+    def _ship_and_submit(self, spec: JobSpec, upload: "Upload", from_job: str = "") -> JobHandle:
+        with shipping.shipped(spec, upload, spec.id or "any") as spec:
+            while not spec.id:
+                with suppress(AlreadyExists):  # at hundreds of jobs per second, two get the same id every few minutes
+                    return self._submit(replace(spec, id=ids.new_id(self._rng, self._clock.now_ms())), from_job)
+            return self._submit(spec, from_job)
 
     def _submit(self, spec: JobSpec, from_job: str) -> JobHandle:
-        submission.check(spec)
         with ids.submission_token() as token:
             if from_job:
                 job = self._masters.call(api.ContinueJob(spec, from_job, token, self._clock.now_ms()))
@@ -229,8 +239,33 @@ class Client(JobMethods):
         check_type("spec", spec, JobSpec)
         spec = sources.with_items(in_project(spec, project, self.project))
         spec = replace(spec, id=spec.id or ids.new_id(self._rng, self._clock.now_ms()))
-        submission.check(spec)
-        return self._masters.call(api.CheckJob(spec))
+        with shipping.shipped(spec, self._new_upload(spec.project, dry_run=True)) as spec:
+            return self._masters.call(api.CheckJob(spec))
+
+    def put(self, value: T, *, project: str = "") -> "Handle[T]":
+        """Store a value in the cluster, and return a handle that tasks accept in its place.
+
+        Large arguments are sent only once anyway, but each call has to pickle and hash them. A handle saves that.
+        When this returns, the value is on two machines.
+
+        Example::
+
+            weights = client.put(array)
+            losses = list(client.map(train, itertools.repeat(weights), [0.1, 0.2, 0.5]))
+
+        Args:
+            value: Any value that can be pickled. Later changes to it have no effect.
+            project: Project of the jobs that will use it. Default: as for jobs.
+
+        Raises:
+            InvalidArgument: The value cannot be pickled.
+            ResourceExhausted: The quota of the project is reached, or the disks of the cluster are full.
+        """
+        check_type("project", project, str)
+        upload = self._new_upload(project or self.project or DEFAULT_PROJECT)
+        handle = handles.put(value, upload)
+        upload.flush()
+        return handle
 
     def clone(self, id: str, *, new_id: str = "") -> JobHandle:
         """Submit a job again, with the same description and items.
@@ -350,8 +385,12 @@ class Client(JobMethods):
         if isinstance(path, str | os.PathLike):
             path = [path]
         paths = None if path is None else [os.path.abspath(entry) for entry in path]
-        work, blocks = submission.python_work(function, items, paths)
-        return self._run_tasks(work, items_count(blocks), blocks, given)
+        submission.check_imported()
+        with self._upload_for(given) as upload:
+            work, blocks, attachments = submission.python_work(function, items, paths, upload)
+            return self._run_tasks(
+                work, given, upload, count=items_count(blocks), items=blocks, attachments=attachments
+            )
 
     def run_command(
         self,
@@ -403,17 +442,19 @@ class Client(JobMethods):
         blocks = () if items is None else items_encode(items)
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
         work = job_file.command(argv, env or {}, os.fspath(cwd), result, submission.current_directory())
-        return self._run_tasks(work, tasks, blocks, given)
+        submission.check_imported()
+        return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks)
 
-    def _run_tasks(self, work: Work, count: int, items: tuple[bytes, ...], options: dict[str, Any]) -> JobHandle:
+    def _upload_for(self, options: dict[str, Any]) -> "Upload":
+        return self._new_upload(options.get("project") or self.project or DEFAULT_PROJECT)
+
+    def _run_tasks(self, work: Work, options: dict[str, Any], upload: "Upload", **fields: Any) -> JobHandle:
         name = options.get("name", "main")
-        group = group_spec(
-            name, work, options, count=count, items=items, **outputs(options, submission.current_directory())
-        )
+        group = group_spec(name, work, options, **fields, **outputs(options, submission.current_directory()))
         if isinstance(work, Python) and work.python and not self._has_same_python:  # otherwise it would wait forever
             self._has_same_python = submission.usable_slots(self._masters, group.selectors) > 0
         fast = is_fast(options)
-        job = self.submit(job_spec((group,), options), project=options.get("project", ""))
+        job = self._ship_and_submit(in_project(job_spec((group,), options), upload.project, ""), upload)
         return JobHandle(self, job.id, job.uid, fast=True, _is_awaited=True) if fast else job
 
     def run_job(
@@ -472,7 +513,9 @@ class Client(JobMethods):
             options["project"] = self.project
         from tiflow.client.pool import PoolExecutor
 
-        return PoolExecutor(self._masters, self._executors, ids.new_id(self._rng, self._clock.now_ms()), **options)
+        return PoolExecutor(
+            self._masters, self._executors, self._blobs, ids.new_id(self._rng, self._clock.now_ms()), **options
+        )
 
     def job(self, id: str) -> JobHandle:
         """Return a handle for an existing job. Raises NotFound."""

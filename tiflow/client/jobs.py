@@ -45,12 +45,14 @@ from tiflow.spec.views import (
 from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
-    from tiflow.client import submission
+    from tiflow.client import shipping
+    from tiflow.client.blobs import Blobs
+    from tiflow.client.uploads import Upload
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.spec.python import calls
 else:  # most commands do not need them
     pb = Deferred("tiflow.rpc.tiflow_pb2")
-    submission = Deferred("tiflow.client.submission")
+    shipping = Deferred("tiflow.client.shipping")
     calls = Deferred("tiflow.spec.python.calls")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
@@ -257,8 +259,20 @@ class JobMethods(ClusterMethods):
         if not isinstance(new, JobSpec):
             raise InvalidArgument(f"new = {new!r:.80}: must be a config, or a job as tiflow.load_job returns it")
         spec = replace(new, id=id)
-        submission.check(spec)
-        return self._masters.call(api.UpdateJob(spec))
+        with shipping.shipped(spec, self._new_upload(spec.project)) as spec:
+            return self._masters.call(api.UpdateJob(spec))
+
+    @property
+    def _blobs(self) -> "Blobs":
+        from tiflow.client.blobs import Blobs  # most commands do not need it
+
+        blobs: Blobs = vars(self).get("_own_blobs") or vars(self).setdefault("_own_blobs", Blobs(self._masters))
+        return blobs
+
+    def _new_upload(self, project: str, *, dry_run: bool = False) -> "Upload":
+        from tiflow.client.uploads import Upload
+
+        return Upload(self._blobs, project, dry_run=dry_run)
 
     def delete(self, id: str, *, uid: int = 0) -> None:
         """Delete an ended job with its results, logs and files. Raises FailedPrecondition if it has not ended.

@@ -15,15 +15,19 @@ from typing import Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
+from tiflow.client.blobs import Blobs
+from tiflow.client.handles import Attachments, Packer
 from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
 from tiflow.client.pool_job import BrokenPool, PoolFuture, PoolJob
+from tiflow.client.shipping import ship
 from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
+from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TaskFailed
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
-from tiflow.spec.python import calls, pickler, versions
+from tiflow.spec.python import calls, versions
 from tiflow.spec.validate import check_group
 
 __all__ = ["BrokenPool", "PoolExecutor", "PoolOptions", "TaskFailed"]
@@ -41,6 +45,8 @@ class PoolExecutor(Executor):
 
     * Functions that are defined in a script or a notebook are sent with their calls. Functions that can be imported
       are sent by name, and executors import them from the same directories as this process.
+    * Large arguments are sent once, however many calls have them. A future or a `Handle` among the arguments is
+      replaced by its value. The call starts when the future is done, and fails with its exception.
     * If a function raises an exception, `Future.result` raises it with the remote traceback as its cause. The call is
       not retried. `TaskFailed` means that a call has no outcome: its process crashed in each attempt that `retry`
       allows, or it exceeded `timeout_s`.
@@ -57,7 +63,12 @@ class PoolExecutor(Executor):
     """
 
     def __init__(
-        self, masters: MasterChannel, executors: ExecutorChannels, new_id: str, **options: Unpack[PoolOptions]
+        self,
+        masters: MasterChannel,
+        executors: ExecutorChannels,
+        blobs: Blobs,
+        new_id: str,
+        **options: Unpack[PoolOptions],
     ) -> None:
         """Submit the job of the pool. Use `Client.executor` instead, which has the same options and errors."""
         check_imported()
@@ -74,10 +85,12 @@ class PoolExecutor(Executor):
         max_workers = given.get("max_workers")
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        template = _template(given)
+        upload = Upload(blobs, spec.project)
+        template = ship(_template(given, upload), upload)
         any_call = Call(functions=(b"any",), path=template.work.path)  # type: ignore[union-attr]
         check_group(replace(template, work=any_call, items=items_encode([None])))
         slots = usable_slots(masters, template.selectors)
+        upload.flush()
         #: as in the executors of the standard library; Dask submits only this many calls at a time
         self._max_workers = max_workers or max(slots, os.cpu_count() or 1)
         self._job = PoolJob(
@@ -86,6 +99,7 @@ class PoolExecutor(Executor):
             spec,
             template,
             max_workers or sys.maxsize,
+            upload,
             show_output=output == "show",
             fast=is_fast(given),
         )
@@ -166,27 +180,29 @@ class PoolExecutor(Executor):
             self.shutdown()
 
 
-def _template(options: Mapping[str, Any]) -> GroupSpec:
+def _template(options: Mapping[str, Any], upload: Upload) -> GroupSpec:
     """Return the fields that all groups of the pool have in common."""
     path = options.get("path")
     if isinstance(path, str | os.PathLike):
         path = [path]
+    attachments = Attachments()
+    initializer = _initializer(options.get("initializer"), options.get("initargs", ()), Packer(upload))
     work = Call(
         functions=(),
         path=tuple(import_path() if path is None else [os.path.abspath(entry) for entry in path]),
         python=versions.PYTHON,
         cloudpickle=calls.CLOUDPICKLE,
-        initializer=_initializer(options.get("initializer"), options.get("initargs", ())),
+        initializer=attachments.encode(initializer),
     )
-    return group_spec("any", work, options, directory=current_directory())
+    return group_spec("any", work, options, directory=current_directory(), attachments=attachments.result())
 
 
-def _initializer(function: Callable[..., object] | None, args: tuple[Any, ...]) -> bytes:
+def _initializer(function: Callable[..., object] | None, args: tuple[Any, ...], packer: Packer) -> Any:
     if function is None:
         return b""
     if not callable(function):
         raise TypeError("initializer must be a callable")
-    return pickler.dump_for_call((function, args))[0]
+    return calls.dump_item((function, args), packer, "the initializer")
 
 
 def _results(futures: list[PoolFuture], end_s: float | None) -> Generator[Any, None, None]:

@@ -12,16 +12,18 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import BrokenExecutor, CancelledError, Future, InvalidStateError
+from concurrent.futures import BrokenExecutor, CancelledError, InvalidStateError
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
+from tiflow.client.handles import Attachments, Handle, InputFuture, Packed, Packer, of_outcome, read_outcome
 from tiflow.client.own_modules import OwnModules
+from tiflow.client.pool_inputs import Inputs, PendingCall
 from tiflow.client.pool_output import ShownOutput, name_of
+from tiflow.client.uploads import Upload
 from tiflow.clock import SystemClock
 from tiflow.errors import (
     InvalidArgument,
@@ -38,11 +40,13 @@ from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.spec.blobs import ResultFile
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import (
     POOL_BYTES_MAX,
     POOL_GROUPS_MAX,
     SPEC_BYTES_MAX,
+    Blob,
     Call,
     GroupSpec,
     JobSpec,
@@ -58,11 +62,13 @@ COLLECT_S = 0.005  #: maximum time for collecting calls into a group
 COLLECT_STEP_S = 0.0005  #: time without a new call after which the group is sent early
 GROUP_BYTES = 2 << 20  #: size at which a group is sent
 GROUP_TASKS_MAX = 100_000
+GROUP_BLOBS = 256  #: number of blobs at which a group is sent
 CALL_BYTES_MAX = SPEC_BYTES_MAX - (256 << 10)  #: size of a function and its arguments
 GROUPS_MAX = POOL_GROUPS_MAX - 20  #: groups of the job, with a reserve
 GROUPS_BYTES_MAX = POOL_BYTES_MAX - 2 * SPEC_BYTES_MAX  #: size of these groups, with a reserve
 FETCH_THREADS = 8
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
+LEFT_BYTES_MIN = 1 << 20  #: a larger result that is an argument of other calls is only fetched if it is read
 RETRY_S = 0.1
 ABORT_S_MAX = 1.0  #: time limit for canceling the job, and for the end of each thread
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
@@ -73,7 +79,7 @@ class BrokenPool(BrokenExecutor):
     """The job of the pool has failed, or was canceled or deleted, or no master answered for too long."""
 
 
-class PoolFuture(Future[Any]):
+class PoolFuture(InputFuture):
     """The future of a call."""
 
     def __init__(self, job: "PoolJob") -> None:
@@ -90,7 +96,7 @@ class PoolFuture(Future[Any]):
     def result(self, timeout: float | None = None) -> Any:
         self._wait(timeout)
         try:
-            if (error := super().exception(0)) is not None:  # Future ignores an exception whose truth value is false
+            if (error := self.exception(0)) is not None:  # Future ignores an exception whose truth value is false
                 raise error
             return super().result(0)
         finally:
@@ -98,7 +104,18 @@ class PoolFuture(Future[Any]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
+        if self.outcome is not None and self.done():
+            self._fetch_left()
         return super().exception(0)
+
+    def _fetch_left(self) -> None:
+        """Fetch a result that was left in the cluster. Raises TiflowError."""
+        if isinstance(left := self._result, Handle) and left is self.outcome:
+            fetched = PoolFuture(self.job)
+            _set_outcome(fetched, read_outcome(left))
+            with self._condition:
+                if self._result is left:  # else another thread was faster
+                    self._result, self._exception = fetched._result, fetched._exception
 
     def _wait(self, timeout: float | None) -> None:
         """Wait until the future is done or the timeout expires. Ctrl-C interrupts this within `WAIT_S_MAX`."""
@@ -148,13 +165,6 @@ class _Group:
         self.started = 0  #: index up to which all calls were placed
 
 
-class _Pending(Struct, gc=False):
-    function: bytes
-    arguments: bytes
-    future: PoolFuture
-    name: str  #: name of the function
-
-
 class PoolJob:
     def __init__(
         self,
@@ -163,6 +173,7 @@ class PoolJob:
         spec: JobSpec,
         template: GroupSpec,
         max_workers: int,
+        upload: Upload,
         *,
         show_output: bool,
         fast: bool = False,
@@ -175,6 +186,7 @@ class PoolJob:
             spec: Description of the job, without groups.
             template: Fields that all groups have in common. Its work is a `Call`.
             max_workers: Maximum number of calls that run at the same time.
+            upload: Has the blobs of `template`, and is kept until the pool ends.
             show_output: Print the output of the calls in this process.
             fast: Accept results before they are committed.
         """
@@ -195,7 +207,13 @@ class PoolJob:
 
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)  #: notified when there is work for the sender
-        self._pending: deque[_Pending] = deque()
+        self._pending: deque[PendingCall] = deque()
+        self._upload: Upload | None = upload
+        self._packer = Packer(Upload(upload.blobs, job.project or spec.project))
+        self._inputs = Inputs(self._packer, self._take_ready, self._take_failed)
+        #: the calls that `_inputs` has, and whether later calls must stay behind them
+        self._staged: dict[PoolFuture, bool] = {}
+        self._in_order = 0  #: number of those for which that is true
         self._main = b""  #: definitions of `__main__`
         self._groups: dict[str, _Group] = {}  #: groups that were sent and not dropped
         self._droppable: list[str] = []  #: groups whose calls are all done
@@ -240,21 +258,26 @@ class PoolJob:
         """
         self._check_open()
         futures: list[PoolFuture] = []
-        pending: list[_Pending] = []
+        pending: list[PendingCall] = []
         pickled, name = None, name_of(function)
         for args, kwargs in arguments:
             future = PoolFuture(self)
             future.wanted = wanted
             futures.append(future)
             try:
-                pickled = pickled or calls.PickledFunction(function, may_change=may_change)
-                call = _Pending(pickled.pickled, pickled.dump_arguments(args, kwargs), future, name)
-                _check_size(call)
+                pickled = pickled or calls.PickledFunction(function, self._packer, may_change=may_change)
+                call = PendingCall(pickled.pickled, pickled.dump_arguments(args, kwargs), future, name)
+                if type(call.function) is bytes and type(call.arguments) is bytes:
+                    _check_size(call)
+                else:
+                    call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
                 for note in pickler.describe_problem_globals(function):
                     error.add_note(note)
                 future.claimed = True
                 future.set_exception(error)
+                if self._packer.upload.error is not None:
+                    self._packer.upload = self._packer.upload.another()
             else:
                 pending.append(call)
         if pickled is not None:
@@ -263,9 +286,33 @@ class PoolJob:
             self._main = pickler.dump_main()
         with self._changed:
             self._check_open()
-            self._pending.extend(pending)
+            staged = [call for call in pending if self._stage(call)]
             self._changed.notify()
+        for call in staged:
+            self._inputs.add(call)
         return futures
+
+    def _stage(self, call: PendingCall) -> bool:
+        """Queue a call for the sender, or return True if it must pass through `_inputs`."""
+        if not (call.packed or self._in_order):
+            self._pending.append(call)
+            return False
+        self._staged[call.future] = in_order = not any(one.waits_for() for one in call.packed)
+        self._in_order += in_order
+        return True
+
+    def _take_ready(self, ready: list[PendingCall]) -> None:
+        with self._changed:
+            for call in ready:
+                self._in_order -= self._staged.pop(call.future, False)
+                if not (self._over or call.future.done()):
+                    self._pending.append(call)
+            self._changed.notify()
+
+    def _take_failed(self, call: PendingCall, error: BaseException) -> None:
+        with suppress(BaseException):  # of a callback
+            self._resolve(call.future, error)
+        self._take_ready([call])
 
     def _check_open(self) -> None:
         if self._broken:
@@ -312,6 +359,9 @@ class PoolJob:
         with self._changed:
             if future.group is not None and not self._over:
                 self._to_cancel.append((future.group.name, future.index))
+                self._changed.notify()
+            elif self._staged.get(future) is False:  # the futures that it waits for may never end
+                del self._staged[future]
                 self._changed.notify()
         self._clean_up(future)
 
@@ -387,6 +437,7 @@ class PoolJob:
     def _open_futures(self) -> list[PoolFuture]:
         with self._lock:
             return [
+                *self._staged,
                 *(call.future for call in self._pending),
                 *(future for group in self._groups.values() for future in group.futures.values()),
             ]
@@ -412,7 +463,7 @@ class PoolJob:
             self._changed.wait_for(self._has_work, max(0.0, renew_in_s))
             to_cancel, self._to_cancel = self._to_cancel, []
             sends = bool(self._pending) and self._free > 0 and self._has_room()
-            seals = self._closing and not self._sealed and not self._pending
+            seals = self._closing and not (self._sealed or self._pending or self._staged)
         if self._over:
             return
         if to_cancel:
@@ -431,7 +482,7 @@ class PoolJob:
             return True
         if self._pending:
             return self._free > 0 and self._has_room()
-        return self._closing and not self._sealed
+        return self._closing and not (self._sealed or self._staged)
 
     def _has_room(self) -> bool:
         groups = [group for group in self._groups.values() if group.futures]  # the next group drops the others
@@ -448,8 +499,9 @@ class PoolJob:
             time.sleep(COLLECT_STEP_S)
 
     def _send_group(self) -> None:
+        packed: list[Packed] = []  # their blobs must last until the masters have the group
         with self._lock:
-            spec = self._build_group()
+            spec = self._build_group(packed)
             if spec is None:
                 return
             drop, self._droppable = tuple(self._droppable), []
@@ -464,22 +516,28 @@ class PoolJob:
         if not has_room:  # groups can be dropped after their results were read
             self._want_all()
 
-    def _build_group(self) -> GroupSpec | None:
+    def _build_group(self, packed: list[Packed]) -> GroupSpec | None:
         """Combine pending calls into a group. Return None if all of them were canceled."""
         functions: dict[bytes, int] = {}
         names: list[str] = []
         items: list[tuple[int, bytes]] = []
         futures: list[PoolFuture] = []
-        size = len(self._main)
+        size, attachments = len(self._main), Attachments()
         while self._pending and len(items) < min(self._free, GROUP_TASKS_MAX) and size < GROUP_BYTES:
             call = self._pending[0]
             more = len(call.arguments) + 16 + (0 if call.function in functions else len(call.function))
-            if items and size + more > CALL_BYTES_MAX:
+            more += 100 * len(call.blobs)
+            if items and (
+                size + more > CALL_BYTES_MAX or (call.blobs and len(attachments) + len(call.blobs) > GROUP_BLOBS)
+            ):
                 break
             self._pending.popleft()
             if call.future.withheld or call.future.cancelled():
                 continue
             size += more
+            if call.packed:
+                attachments.add(call.blobs, len(items))
+                packed += call.packed
             items.append((functions.setdefault(call.function, len(functions)), call.arguments))
             futures.append(call.future)
             names.append(call.name)
@@ -498,6 +556,7 @@ class PoolJob:
             work=replace(self._work, functions=tuple(functions), main=self._main, path=self._own_modules.path()),
             count=len(items),
             items=items_encode(items),
+            attachments=self._template.attachments + attachments.result(),
         )
 
     def _send_cancels(self, to_cancel: list[tuple[str, int]]) -> None:
@@ -599,7 +658,7 @@ class PoolJob:
             else:
                 self._fetch(Kept.of(row, index, value), future)
 
-    def _resolve(self, future: PoolFuture, outcome: bytes | BaseException) -> None:
+    def _resolve(self, future: PoolFuture, outcome: bytes | Handle[Any] | BaseException) -> None:
         if not self._mark_running(future):
             return
         try:
@@ -677,14 +736,25 @@ class PoolJob:
             self._fetch_one(*wanted)
             del wanted  # frees the result before the next one arrives
 
+    def _leave(self, kept: Kept) -> Handle[Any] | None:
+        """Turn a result into a blob, so that it goes from executor to executor. Return None if that fails."""
+        upload, blob = self._packer.upload.another(), Blob(kept.sha256, kept.size_bytes)
+        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt)
+        if kept.url or (lease := upload.blobs.adopt(upload.project, blob, result)) is None:
+            return None
+        lease.outlives_client = True  # as the result of a future does
+        upload.leases.append(lease)
+        return of_outcome(blob, upload)
+
     def _fetch_one(self, kept: Kept, future: PoolFuture) -> None:
+        left = self._leave(kept) if future.is_input and kept.size_bytes > LEFT_BYTES_MIN else None
         with self._fetched:
             self._fetched.wait_for(
                 lambda: not self._fetching_bytes or self._fetching_bytes + kept.size_bytes <= FETCH_BYTES_MAX
             )
             self._fetching_bytes += kept.size_bytes
         try:
-            fetched = self._fetcher(kept, self._stop)
+            fetched = left or self._fetcher(kept, self._stop)
             if fetched is None:
                 self._lost[kept.group, kept.index] = kept
             elif isinstance(fetched, str):
@@ -718,26 +788,31 @@ class PoolJob:
             self._stop.set()
             self._changed.notify_all()
             self._fetched.notify_all()
+            self._upload = None
+        self._inputs.stop()
+        self._packer.upload = self._packer.upload.another()
         if self._output is not None:
             self._output.close()
         for _ in self._fetchers:
             self._to_fetch.put(None)
 
 
-def _set_outcome(future: PoolFuture, outcome: bytes) -> None:
+def _set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
     try:
-        value = calls.value_of(outcome)
+        value = outcome if isinstance(outcome, Handle) else calls.value_of(outcome)
     except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does
         future.set_exception(error)
     else:
+        future.outcome = outcome if future.is_input else None
         future.set_result(value)
 
 
-def _check_size(call: _Pending) -> None:
+def _check_size(call: PendingCall) -> None:
     size = len(call.function) + len(call.arguments)
     if size > CALL_BYTES_MAX:
         raise InvalidArgument(
-            f"the function and its arguments must have at most {CALL_BYTES_MAX} bytes, got {size}; pass file names"
+            f"the function and its arguments must have at most {CALL_BYTES_MAX} bytes, got {size}; upgrade the "
+            "cluster"
         )
 
 

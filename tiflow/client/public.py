@@ -3,6 +3,7 @@
 from tiflow.client.client import Client as Client
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
+from tiflow.client.handles import Handle as Handle
 from tiflow.client.job_list import JobList as JobList
 from tiflow.client.logs import LogChunk as LogChunk
 from tiflow.client.options import JobOptions as JobOptions

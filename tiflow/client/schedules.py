@@ -19,10 +19,11 @@ from tiflow.spec.views import ScheduleInfo
 from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
-    from tiflow.client import submission
+    from tiflow.client import shipping
     from tiflow.client.handle import JobHandle
+    from tiflow.client.uploads import Upload
 else:  # most commands do not need it
-    submission = Deferred("tiflow.client.submission")
+    shipping = Deferred("tiflow.client.shipping")
 
 
 class Schedules:
@@ -41,7 +42,9 @@ class Schedules:
         clock: Clock,
         handle: Callable[[str, int], JobHandle],
         project: str,
+        new_upload: Callable[..., Upload],
     ) -> None:
+        self._new_upload = new_upload
         self._masters = masters
         self._rng = rng
         self._clock = clock
@@ -89,7 +92,7 @@ class Schedules:
             AlreadyExists: Another schedule has the same name, and `replace` is not set.
         """
         check_type("name", name, str)
-        submission.check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
+        check_type("spec", spec, JobSpec)
         request = api.CreateSchedule(
             name=name,
             spec=in_project(spec, project, self._project),
@@ -104,7 +107,10 @@ class Schedules:
             dry_run=dry_run,
         )
         try:
-            return self._masters.call(request)
+            with shipping.shipped(
+                request.spec, self._new_upload(request.spec.project, dry_run=dry_run), name
+            ) as spec:
+                return self._masters.call(structs.replace(request, spec=spec))
         except InvalidArgument as error:
             if "unknown field `dry_run`" in str(error):
                 raise FailedPrecondition("the masters have a release without dry runs; upgrade them") from None
@@ -132,12 +138,13 @@ class Schedules:
             NotFound: The schedule does not exist.
         """
         check_type("name", name, str)
-        if spec is not None:
-            submission.check(structs.replace(spec, id=name) if isinstance(spec, JobSpec) else spec)
         token = ids.new_uid(self._rng)
-        return self._masters.call(
-            api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)
-        )
+        request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)
+        if spec is None:
+            return self._masters.call(request)
+        check_type("spec", spec, JobSpec)
+        with shipping.shipped(spec, self._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
+            return self._masters.call(structs.replace(request, job=spec))
 
     def get(self, name: str, *, times: int = 1) -> ScheduleInfo:
         """Return a schedule with its next `times` runs, at most 100. Raises NotFound."""

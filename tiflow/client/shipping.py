@@ -1,9 +1,15 @@
 """Sends what a group of tasks needs from this machine to the stores of the cluster."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from msgspec.structs import replace
 
+from tiflow.client import submission
 from tiflow.client.uploads import Upload
-from tiflow.spec.model import GroupSpec, JobSpec
+from tiflow.spec.items import paginate
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.validate import check_group
 
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
@@ -13,4 +19,29 @@ def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Like `ship_job`, for one group. A pool calls it once, for the fields that all its groups have in common."""
-    return group
+    return _with_pages(group, upload)
+
+
+def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
+    """Move a long list of items out of the spec. Masters do not read pages, so the items are checked here."""
+    if sum(map(len, group.items)) <= INLINE_BYTES_MAX or not isinstance(group.work, Command | Python):
+        return group
+    if not upload.is_available:
+        return group
+    check_group(group)
+    pages = (
+        Attachment(upload.add(*parts, name="the list of items"), "items", start, stop)
+        for start, stop, parts in paginate(group.items)
+    )
+    return replace(group, items=(), attachments=(*group.attachments, *pages))
+
+
+@contextmanager
+def shipped(spec: JobSpec, upload: Upload, id: str = "") -> Iterator[JobSpec]:
+    """Provide a checked job whose blobs are in the cluster until the end of the block. `id`: for the check, if the
+    job has none yet. Raises TiflowError."""
+    with upload:
+        spec = ship_job(spec, upload)
+        submission.check(replace(spec, id=id) if id else spec)
+        upload.flush()
+        yield spec

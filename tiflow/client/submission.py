@@ -14,17 +14,30 @@ from typing import Any
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.client.handles import Attachments, Packer
+from tiflow.client.uploads import Upload
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
 from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
-from tiflow.spec.model import ITEMS_PER_BLOCK, Command, Framework, JobSpec, Python, Selector
+from tiflow.spec.model import (
+    ITEMS_PER_BLOCK,
+    TASKS_PER_JOB_MAX,
+    Attachment,
+    Command,
+    Framework,
+    JobSpec,
+    Python,
+    Selector,
+)
 from tiflow.spec.python import calls, pickler, running, versions
-from tiflow.spec.python.encoding import encode_plain
+from tiflow.spec.python.encoding import Pickled, encode_plain
 from tiflow.spec.selectors import matches
 from tiflow.spec.validate import check_job
+
+ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones share pages
 
 
 def check(spec: JobSpec) -> None:
@@ -35,7 +48,7 @@ def check(spec: JobSpec) -> None:
     for group in spec.groups:
         if isinstance(group.work, Framework):
             check_config(group.work)
-        elif isinstance(group.work, Command) and (group.items or group.items_from):
+        elif isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):
             _warn_about_script(group.name, group.work)
 
 
@@ -58,39 +71,47 @@ def current_directory() -> str:
 
 
 def python_work(
-    function: str | Callable[..., Any], items: Iterable[Any], path: Sequence[str] | None
-) -> tuple[Python, tuple[bytes, ...]]:
-    """Return the work that calls `function`, and the encoded items.
+    function: str | Callable[..., Any], items: Iterable[Any], path: Sequence[str] | None, upload: Upload
+) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
+    """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for futures
+    among them.
 
-    Raises InvalidArgument if the function or an item cannot be pickled.
+    Raises InvalidArgument if the function or an item cannot be pickled, and the errors of `upload` and the futures.
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
     is_complete, source = isinstance(items, Sequence), iter(items)
-    name, pickled, own_path = _reference(function, may_change=not isinstance(items, Sized))
-    dump = pickled.dump_item if pickled else lambda item: pickler.dump_for_call(item)[0]
+    packer, attachments = Packer(upload, ITEM_BYTES_MAX), Attachments()
+    name, pickled, own_path = _reference(function, packer, may_change=not isinstance(items, Sized))
     by_value = pickled is not None
+    work = Python(
+        name, tuple(own_path if path is None else path), attachments.encode(pickled.pickled if pickled else b"")
+    )
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:
         nonlocal by_value
-        if (data := encode_plain(item)) is None:
-            by_value, data = True, _pickle_item(item, index, dump)
+        if (data := encode_plain(item)) is None or len(data) > ITEM_BYTES_MAX:
+            by_value, dumped = True, attachments.encode(_pickle_item(item, index, pickled, packer), index)
+            data = calls.encode_pickled(Pickled(b"", dumped))
         return Raw(data)
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
     while True:
         block: Iterable[Any] = islice(source, ITEMS_PER_BLOCK)
         data = encode_plain(block := list(block)) if is_complete else None
-        if data is None:
+        if data is None or len(data) > ITEM_BYTES_MAX:
             data = msgpack.encode(block := list(starmap(encode, enumerate(block, len(blocks) * ITEMS_PER_BLOCK))))
         if not block:
             break
         blocks.append(data)
-    work = Python(name, tuple(own_path if path is None else path), pickled.pickled if pickled else b"")
+        if len(blocks) > TASKS_PER_JOB_MAX // ITEMS_PER_BLOCK + 1:  # a generator may be endless
+            raise InvalidArgument(
+                f"items: must be at most {TASKS_PER_JOB_MAX}; let a task do several, or use more jobs"
+            )
     if by_value:
         work = replace(work, main=pickler.dump_main(), python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    return work, tuple(blocks)
+    return work, tuple(blocks), attachments.result()
 
 
 def unpacking(function: Callable[..., Any]) -> Callable[[Sequence[Any]], Any]:
@@ -103,15 +124,19 @@ def unpacking(function: Callable[..., Any]) -> Callable[[Sequence[Any]], Any]:
     return call
 
 
-def _pickle_item(item: object, index: int, dump: Callable[[object], bytes]) -> bytes:
+def _pickle_item(item: object, index: int, function: calls.PickledFunction | None, packer: Packer) -> Any:
     try:
-        return calls.encode(item, dump)
+        if function is None:
+            return calls.dump_item(item, packer, f"items[{index}]")
+        return function.dump_item(item, item if type(item) is list or type(item) is tuple else ())
+    except TiflowError:
+        raise
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"items[{index}] cannot be pickled: {describe(error)}") from error
 
 
 def _reference(
-    function: str | Callable[..., Any], *, may_change: bool
+    function: str | Callable[..., Any], packer: Packer, *, may_change: bool
 ) -> tuple[str, calls.PickledFunction | None, list[str]]:
     """Return (name, pickle, import directories) of a function. There is no pickle if the function can be imported."""
     if isinstance(function, str):
@@ -120,7 +145,9 @@ def _reference(
     module_name = getattr(function, "__module__", None) or type(function).__module__
     if not calls.has_name(function):
         try:
-            pickled = calls.PickledFunction(function, may_change=may_change)
+            pickled = calls.PickledFunction(function, packer, may_change=may_change)
+        except TiflowError:
+            raise
         except Exception as error:  # as above
             raise InvalidArgument(f"function = {function!r}: cannot be pickled: {describe(error)}") from error
         pickled.warn_of_copies()

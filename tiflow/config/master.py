@@ -29,6 +29,7 @@ from tiflow.toml import Where
 from tiflow.values import (
     normal_address,
     parse_address,
+    parse_bytes,
     parse_duration_ms,
     show,
 )
@@ -93,6 +94,26 @@ class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
         return parse_duration_ms(self.retention, "metadata.retention", 0, RETENTION_MS_MAX)
 
 
+class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The data that clients send with their jobs: large values, lists of items, files and code."""
+
+    quota: str = "32GiB"  #: of each project, without counting copies
+    lease: str = "30s"  #: time after which the data of a client that no longer responds is removed
+    keep: str = "168h"  #: how long the data of an archived job is kept, as far as there is room
+
+    @property
+    def quota_bytes(self) -> int:
+        return parse_bytes(self.quota, "data.quota")
+
+    @property
+    def lease_ms(self) -> int:
+        return parse_duration_ms(self.lease, "data.lease", 1_000)
+
+    @property
+    def keep_ms(self) -> int:
+        return parse_duration_ms(self.keep, "data.keep", 0, RETENTION_MS_MAX)
+
+
 class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
     every: str = "1h"
@@ -147,6 +168,7 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     http: HttpConfig = HttpConfig()
     job_backoff: BackoffConfig = BackoffConfig()
     metadata: MetadataConfig = MetadataConfig()
+    data: DataConfig = DataConfig()
     backup: BackupConfig = BackupConfig()
     traces: TracesConfig = TracesConfig()
     results: ResultsConfig = ResultsConfig()
@@ -231,6 +253,9 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     _check_backoff(config.job_backoff, where)
     parse_executor_groups(config.executor_groups, where)
     parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
+    parse_bytes(config.data.quota, where("data.quota"))
+    parse_duration_ms(config.data.lease, where("data.lease"), 1_000)
+    parse_duration_ms(config.data.keep, where("data.keep"), 0, RETENTION_MS_MAX)
     parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
     if not 0 < config.traces.share <= 1:
         raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")

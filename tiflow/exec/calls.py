@@ -3,6 +3,7 @@
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeAlias
 
 from msgspec import Raw, msgpack
@@ -10,7 +11,7 @@ from msgspec import Raw, msgpack
 from tiflow.errors import TaskStopped
 from tiflow.spec.failures import CannotRun, describe, describe_import, traceback_of
 from tiflow.spec.model import Call, Python
-from tiflow.spec.python import calls, initializer, pickler, script
+from tiflow.spec.python import calls, initializer, packing, pickler, script
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.running import importing
 
@@ -22,7 +23,10 @@ _decode_call = msgpack.Decoder(tuple[int, bytes]).decode
 
 
 class Calls:
-    def __init__(self) -> None:
+    """`blob_dir` returns the directory with the blobs of the current batch."""
+
+    def __init__(self, blob_dir: Callable[[], str]) -> None:
+        self._fetch: packing.Fetch = lambda blob: packing.read_file(blob_dir(), blob)
         self._loaded: OrderedDict[bytes, Function] = OrderedDict()  #: least recently used first
         self._checked_versions: tuple[str, str] | None = None
         self._prepared: Call | Python | None = None
@@ -54,13 +58,39 @@ class Calls:
     def item(self, work: Python, item: msgpack.Ext) -> Any:
         """Load the pickled item of a function that is not pickled. Raises CannotRun."""
         self._prepare(work)
-        return _load("the item", Pickled.of(item).pickle, script.Loader())
+        return self._load("the item", Pickled.of(item).pickle)
 
     def _load_both(self, function: bytes, what: str, arguments: bytes) -> tuple[Function, Any]:
         loader = script.Loader()
+        if arguments[:1] == packing.PACKED:
+            load = self._unpack(what, arguments)  # first: the definitions of the call replace those of its inputs
+            return self._load("the function", function, loader), load(loader)
         if arguments[:1] == script.CONTINUED:
-            return _load("the function", function, loader), _load(what, arguments, loader)
-        return self._function(function, loader), _load(what, arguments, loader)
+            return self._load("the function", function, loader), _load(what, loader.load, arguments)
+        return self._function(function, loader), _load(what, loader.load, arguments)
+
+    def _load(self, what: str, pickled: bytes, loader: script.Loader | None = None) -> Any:
+        loader = loader or script.Loader()
+        return (
+            self._unpack(what, pickled)(loader)
+            if pickled[:1] == packing.PACKED
+            else _load(what, loader.load, pickled)
+        )
+
+    def _unpack(self, what: str, data: bytes) -> Callable[[script.Loader], Any]:
+        """Load the values of the handles and futures in a package. Return a function that loads the rest."""
+        package = _load(what, packing.decode, data, self._fetch)
+        inputs = [_load(what, calls.unpack, one, self._fetch) for one in package.inputs]
+
+        def load(loader: script.Loader) -> Any:
+            packing.set_inputs(inputs)
+            try:
+                buffers = list(map(self._fetch, package.buffers))
+                return loader.load(packing.content(package, self._fetch), buffers, package.skipped)
+            finally:
+                packing.set_inputs(())
+
+        return partial(_load, what, load)
 
     def _prepare(self, work: Call | Python) -> None:
         if work is self._prepared:
@@ -75,7 +105,7 @@ class Calls:
         self._prepared = work
 
     def _initialize(self, pickled: bytes) -> None:
-        function, args = _load(calls.THE_INITIALIZER, pickled, script.Loader())
+        function, args = self._load(calls.THE_INITIALIZER, pickled)
         try:
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
@@ -88,7 +118,7 @@ class Calls:
         if function is not None:
             self._loaded.move_to_end(pickled)
             return function
-        loaded: Function = _load("the function", pickled, loader)
+        loaded: Function = self._load("the function", pickled, loader)
         if calls.goes_by_name(loaded):  # others have state that calls must not share
             self._loaded[pickled] = loaded
             if len(self._loaded) > FUNCTIONS_MAX:
@@ -104,9 +134,9 @@ def encode(value: object) -> bytes:
         raise CannotRun(f"the result, of type {type(value).__name__}, cannot be pickled: {describe(error)}") from None
 
 
-def _load(what: str, pickled: bytes, loader: script.Loader) -> Any:
+def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
     try:
         with importing():
-            return loader.load(pickled)
+            return load(*arguments)
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
         raise CannotRun(f"{what} cannot be loaded here: {describe_import(error)}") from None

@@ -34,6 +34,7 @@ class Batch(Struct, array_like=True, frozen=True):
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
     variables: dict[str, str] = {}  #: environment variables
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
+    blob_dir: str = ""  #: see `Assignment`
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -45,6 +46,7 @@ class Functions:
 
     def __init__(self) -> None:
         self._path: tuple[str, ...] = ()
+        self._blob_dir = ""
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
 
@@ -52,6 +54,7 @@ class Functions:
         """Return the function of a task, which returns an encoded result, and its arguments. Raises CannotRun."""
         work = batch.spec.work
         assert type(work) is Python or type(work) is Call  # isinstance takes longer than a short task
+        self._blob_dir = batch.blob_dir
         if work.path != self._path:
             self._set_path(work.path)
         if self._calls is not None:
@@ -71,7 +74,7 @@ class Functions:
         if self._calls is None:
             from tiflow.exec.calls import Calls
 
-            self._calls = Calls()
+            self._calls = Calls(lambda: self._blob_dir)
         return self._calls
 
     def _set_path(self, path: tuple[str, ...]) -> None:

@@ -100,6 +100,8 @@ class Gate:
         request = await self._uploads[bool(ticket.member)].read(context)
         if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
             raise PermissionDenied(f"{method}: the ticket is for another job")
+        if right.project and attrgetter(right.project)(request) != ticket.project:
+            raise PermissionDenied(f"{method}: the ticket is not for the data of this project")
         if type(request) is pb.DeliverRequest and (request.sender, request.attempt) != ticket.member:
             raise PermissionDenied(f"{method}: the ticket is for another sender")
         return request

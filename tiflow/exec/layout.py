@@ -12,6 +12,7 @@
     work/<box>/result.…, files.…                         what it has made, until it is moved; see `keeping`
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
+    public/blobs/…                                       see `store.files`
     public/store-dir                                     link whose text names the directory in the shared store
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`

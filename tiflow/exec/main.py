@@ -46,6 +46,7 @@ if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
     from tiflow.exec.session import Session
     from tiflow.exec.worker import Settings
     from tiflow.rpc.tls import Tls
+    from tiflow.store.holder import Holder
 
 LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets to kill its children
 FILES_PER_SLOT = (
@@ -181,6 +182,7 @@ async def _serve(
     tls: "Tls | None",
     enrollment: "Enrollment | None",
 ) -> None:
+    from tiflow.exec.blobs import Blobs
     from tiflow.exec.gate import Gate
     from tiflow.exec.journal import Journal
     from tiflow.exec.masters import Masters
@@ -194,6 +196,7 @@ async def _serve(
     from tiflow.rpc.local import LocalKey
     from tiflow.security.signed import KEY_BYTES
     from tiflow.spec.python import versions
+    from tiflow.store.holder import machine
 
     found = capacity.detect()
     slots = config.slots or found.slots
@@ -208,7 +211,10 @@ async def _serve(
     connections = Connections(credentials, (config.addr, config.advertise_addr))
     gate = Gate(uid, key, connections, is_insecure=config.security.insecure)
     boxes = Boxes(data_dir, key, tls.ca_path if tls else "", sandbox.policy, sandbox.uids, config.env)
-    steps: list[Step] = []
+    reserve_bytes = config.retention.disk_reserve_bytes
+    blobs = Blobs(uid, config.name, data_dir, reserve_bytes, members.masters, channels, agent.assignments)
+    await blobs.store.open()
+    steps: list[Step] = [blobs.prepare]
     runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
@@ -222,7 +228,8 @@ async def _serve(
     loop.set_default_executor(ThreadPoolExecutor(slots + BLOCKED_MAX + OTHER_THREADS))
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, stop.set)
-    async with _served(config, uid, data_dir, runner, tls, gate, cgroup_mode), contextlib.AsyncExitStack() as stack:
+    served = _served(config, uid, data_dir, runner, tls, gate, cgroup_mode, blobs.handler())
+    async with served, contextlib.AsyncExitStack() as stack:
         executor = Identity(
             uid=uid,
             name=config.name,
@@ -232,6 +239,7 @@ async def _serve(
             capacity=found.resources | config.capacity,
             version=__version__,
             location=location(data_dir),
+            machine=machine(),
         )
         session = Session(
             executor, config.join, runner, journal, SystemRandom(), credentials, gate, config.secrets.files
@@ -266,7 +274,7 @@ async def _serve(
                 Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
             )
         background = [asyncio.create_task(monitor.run()), asyncio.create_task(bounds.run())]
-        background.append(asyncio.create_task(expiry.warn(tls)))
+        background += map(asyncio.create_task, (expiry.warn(tls), blobs.holder.run()))
         if enrollment is not None:
             renewing = enrollment.renew(lambda: members.masters.addresses, lambda: session.is_open)
             background.append(asyncio.create_task(renewing))
@@ -279,7 +287,7 @@ async def _serve(
             for task in background:
                 if task.done():
                     task.result()
-            await _drain(runner, session, connected, config.drain_timeout_s)
+            await _drain(runner, session, blobs.holder, connected, config.drain_timeout_s)
         finally:
             for each in (*background, stopped, connected):
                 each.cancel()
@@ -302,7 +310,9 @@ def _check_open_files(slots: int) -> None:
         )
 
 
-async def _drain(runner: "Runner", session: "Session", connected: "asyncio.Task[None]", timeout_s: float) -> None:
+async def _drain(
+    runner: "Runner", session: "Session", holder: "Holder", connected: "asyncio.Task[None]", timeout_s: float
+) -> None:
     """Accept no new tasks, wait for the running ones until `timeout_s`, release the rest, and close the session."""
     from tiflow.exec.runner import now
 
@@ -317,6 +327,9 @@ async def _drain(runner: "Runner", session: "Session", connected: "asyncio.Task[
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(max(HANDOVER_S_MAX, deadline_s - now())):
             await runner.end_workers()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(max(HANDOVER_S_MAX, deadline_s - now())):
+            await holder.hand_over(lambda: session.is_open)
     await session.close()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1.0):
@@ -376,6 +389,7 @@ async def _served(
     tls: "Tls | None",
     gate: "Gate",
     cgroup_mode: str,
+    store: Any,
 ) -> AsyncIterator[None]:
     """Serve results and logs at `config.addr`."""
     import grpc.aio
@@ -401,7 +415,9 @@ async def _served(
             host_info, tls, data_dir, disk_reserve_bytes=config.retention.disk_reserve_bytes, cgroups=cgroup_mode
         ),
     )
-    add_ExecutorServicer_to_server(service, GuardedServer(server, gate.admit))
+    guarded = GuardedServer(server, gate.admit)
+    add_ExecutorServicer_to_server(service, guarded)
+    guarded.add_generic_rpc_handlers((store,))
     server.add_generic_rpc_handlers((gate.floods,))
     if not (port := add_port(server, config.addr, tls)):
         raise FailedPrecondition(

@@ -79,6 +79,7 @@ class Identity(Struct, frozen=True):
     capacity: Mapping[str, int] = {}
     version: str = ""
     location: str = ""  #: see `tiflow.exec.location`
+    machine: str = ""  #: see `tiflow.store.holder.machine`
 
 
 class _Redirect(Exception):
@@ -338,6 +339,7 @@ class Session:
             cluster_id=self._cluster_id,
             draining=self._agent.draining,
             location=identity.location,
+            machine=identity.machine,
             reads_more=True,
             key=self._gate.key,
             unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],

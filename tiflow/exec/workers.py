@@ -139,6 +139,7 @@ class WorkerProcess:
                 run.items,
                 variables | self.box.variables | assignment.secrets,
                 assignment.traceparents,
+                assignment.blob_dir,
             )
         )
         data = worker.LENGTH.pack(len(body)) + body

@@ -12,6 +12,7 @@ from msgspec import msgpack
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master import attempt_views as views
 from tiflow.master.access.shown import shown_tasks
+from tiflow.master.blobs.pages import Pages
 from tiflow.master.error_groups import job_errors
 from tiflow.master.job_list import LIST_MAX
 from tiflow.master.offload import offload
@@ -38,7 +39,8 @@ _decode = msgpack.Decoder(list[Attempt]).decode
 
 
 class AttemptService:
-    def __init__(self, service: Service, channels: Channels, cluster_id: Callable[[], str]) -> None:
+    def __init__(self, service: Service, channels: Channels, cluster_id: Callable[[], str], pages: Pages) -> None:
+        self._pages = pages
         self._service = service
         self._channels = channels
         self._cluster_id = cluster_id
@@ -46,7 +48,8 @@ class AttemptService:
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self._find(request.id)
         self._service.record_wait(request.waiter, job.uid)
-        page = shown_tasks(await list_tasks(state, job, request, self._service.state.executors), caller.principal)
+        page = await list_tasks(state, job, request, self._service.state.executors)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         if not (ended := [task for task in page if views.has_run(task)]):
             return page
         names = {task.executor for task in ended}
@@ -61,7 +64,8 @@ class AttemptService:
             self._copy(state, job, job.result_rows),
             api.ListTasks(job.id, request.group, request.index, 1),
         )
-        page = shown_tasks(await list_tasks(state, job, one_task, copy.executors), caller.principal)
+        page = await list_tasks(state, job, one_task, copy.executors)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
         names = {one.executor for one in known if one.ended_at_ms}
         if _lacks_steps(copy, job) and not any(one.attempt == 1 for one in known):

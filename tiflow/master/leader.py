@@ -24,6 +24,7 @@ from tiflow.errors import (
 from tiflow.eventloop import Wakeup
 from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.archive import Archive
+from tiflow.master.blobs.keeper import Keeper
 from tiflow.master.clients import Clients
 from tiflow.master.events import task_event
 from tiflow.master.faults import Faults
@@ -129,6 +130,7 @@ class Leader:
         self.clients = Clients(asyncio.get_running_loop().time)
         self.waits = Waits(raft.cluster_id, asyncio.get_running_loop().time)
         self.watchers = Watchers()
+        self.blobs: Keeper | None = None  #: set by the master
         self.wall_ms = proposer.wall_ms
         self._wake = Wakeup()
         self._tasks_wait = asyncio.Event()
@@ -350,7 +352,7 @@ class Leader:
             old.close()
         session = Session(executor.uid, executor.incarnation, self.term, executor.name, self._turns)
         session.draining, session.relay, session.merges = hello.draining, caller.forwarded, hello.reads_more
-        session.caller, session.key = caller, hello.key[:KEY_BYTES]
+        session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
         self.sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
         origin = {"caller": caller.name} | ({"relay": session.relay} if session.relay else {})
@@ -507,6 +509,8 @@ class Leader:
     def job_deleted(self, uid: int) -> None:
         """Tell executors to remove the data of a job. An executor that misses the message asks later (`Kept`)."""
         self._spawn(self.orders.send_deleted(pb.Deleted(job_uids=[uid])))
+        if self.blobs is not None:
+            self.blobs.note_deletion(uid)
 
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
         for start in range(0, len(uids), KEPT_AT_ONCE):

@@ -5,6 +5,7 @@ import contextlib
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,9 @@ from tiflow.master.access.tickets import TicketService
 from tiflow.master.access.web_gate import WebGate
 from tiflow.master.archive import Archive
 from tiflow.master.attempts import AttemptService
+from tiflow.master.blobs.keeper import Keeper
+from tiflow.master.blobs.pages import Pages
+from tiflow.master.blobs.service import BlobService
 from tiflow.master.clocks import Clocks
 from tiflow.master.cluster import ClusterService
 from tiflow.master.comparison import Comparison
@@ -74,6 +78,9 @@ from tiflow.rpc.channels import Channels
 from tiflow.rpc.tls import add_port
 from tiflow.sched.commands import FORMAT, MarkState
 from tiflow.sched.machine import Machine
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import Holder
+from tiflow.store.store import Store
 from tiflow.values import parse_address, parse_duration_ms
 from tiflow.web.dashboard import dashboard_routes
 from tiflow.web.guard import Guard
@@ -146,6 +153,14 @@ class _Master:
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
         keys = SecretKeys(Path(config.data_dir, "secret-keys"), others, self.channels)
         self.secrets = SecretService(self.service, self.proposer, keys, self.audit)
+        self.addresses = (config.advertise_addr, *others)
+        blob_files = BlobFiles(str(Path(config.data_dir, "blobs").absolute()), config.raft.disk_reserve_bytes)
+        self.holder = Holder(
+            config.advertise_addr,
+            Store(f"master {config.name}", blob_files),
+            self.channels,
+            lambda report: self.api.ask(report, self.api.own),
+        )
         self.feed = Feed(self.machine, self.service.archived, self._feed_status)
         self.monitoring = Monitoring(
             self.raft,
@@ -204,6 +219,7 @@ class _Master:
             stack.push_async_callback(self.raft.stop)
             self.upgrade_timer.update()
             self.values.open()
+            await self.holder.store.open()
             await stack.enter_async_context(self._serve_grpc(server))
             rest = api_routes(self.api, MemberRoutes(lambda: self.machine.state, self.channels), self._position)
             rest += [*dashboard_routes(self.api, self.config.http.cluster_name), *session_routes()]
@@ -216,7 +232,7 @@ class _Master:
             background += (
                 asyncio.create_task(work(self.api)) for work in (self.access.watch_callers, self.access.keep_files)
             )
-            background += map(asyncio.create_task, (self.raft.watch_address(), self.secrets.run()))
+            background += map(asyncio.create_task, (self.raft.watch_address(), self.secrets.run(), self.holder.run()))
             background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
             log.info(
@@ -309,9 +325,13 @@ class _Master:
             secret_keys=self.secrets.key_ids,
             traces=self.export and Traces(self.config.traces.share, self.machine, self.proposer.wall_ms, self.export),
         )
+        ticket = partial(self.tickets.for_blobs, caller=self.api.own)
+        leader.blobs = Keeper(
+            leader, lambda: self.machine.state, self.config.data, self.addresses, self.channels, ticket
+        )
         self.service.set_leader(leader, archive)
         tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]
-        tasks.append(asyncio.create_task(self.upgrade.run()))
+        tasks += map(asyncio.create_task, (self.upgrade.run(), leader.blobs.run()))
         try:
             for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
                 task.result()
@@ -361,7 +381,10 @@ class _Master:
         self.access = AccessService(
             self.service, self.proposer, self.identity, gate.authenticator, cluster.ask_masters
         )
-        tickets = TicketService(self.service, gate.authenticator)
+        tickets = self.tickets = TicketService(self.service, gate.authenticator)
+        blobs = BlobService(
+            self.service, self.holder, self.config.data, self.addresses, self.channels, tickets.for_blobs
+        )
         overview = OverviewService(
             self.service,
             FailedJobs(self.machine),
@@ -390,13 +413,14 @@ class _Master:
             self.service,
             self.read_relay,
             framework,
-            AttemptService(self.service, self.channels, lambda: self.raft.cluster_id),
+            AttemptService(self.service, self.channels, lambda: self.raft.cluster_id, Pages(blobs.read_first)),
             overview,
             EventLog(self.machine, lambda: self._position().leader),
             StatusService(self.config.name, self.raft, self.channels, overview, cluster.ask_masters),
             cluster,
             HostService(self.config, self.raft, self.machine, self.channels, self.credentials),
             self.storage,
+            blobs,
         )
         api.subscribe = self.feed.subscribe
         gate.authenticator.key_of = tickets.key_of

@@ -51,6 +51,7 @@ def next_fire_in_ms(state: State, wall_ms: Millis, exclude: Collection[str] = ()
 def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] = ()) -> ScheduleInfo:
     """Return the view of a schedule, with its newest runs first. `times_ms` are its next run times."""
     return ScheduleInfo(
+        project=schedule.spec.project,
         name=schedule.name,
         cron=schedule.cron,
         timezone=schedule.timezone,

@@ -145,6 +145,8 @@ class Service(StateReader):
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
             leader.clients.begin(job)
+            if leader.blobs is not None:
+                leader.blobs.note_job(job.uid, job.spec.project, job.spec.groups)
         spec = command.spec
         if self.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()

@@ -42,6 +42,7 @@ class Session:
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
         self.key = b""  #: see `security.signed`; older executors have none
+        self.machine = ""  #: see `store.holder.machine`; older executors have none, and no store
         self.merges = False  #: whether the executor reads `LeaderMessage.more`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's

@@ -122,10 +122,10 @@ def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
     """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
     if not spec.items or not isinstance(spec.work, Command | Python):
         return []
-    return [_item_text(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
+    return [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
 
 
-def _item_text(item: Raw) -> str:
+def shown_item(item: Raw) -> str:
     try:
         return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
     except ValueError:

@@ -19,6 +19,19 @@ from tiflow.security import tokens
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.spec.blobs import (
+    BLOBS_PER_REQUEST,
+    Blobs,
+    Kept,
+    Key,
+    Name,
+    Offset,
+    Orders,
+    Part,
+    ResultFile,
+    Route,
+    Sources,
+)
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
@@ -49,6 +62,7 @@ from tiflow.spec.views import (
 )
 
 SERVICE = "tiflow.v1.Tiflow"  #: name of the gRPC service
+STORE_SERVICE = "tiflow.v1.Store"  #: under this name, executors serve the subclasses of `HolderRequest`
 REQUEST_BYTES_MAX = 6 << 20  #: a job's description takes up to 4 MiB of it
 HOLD_MS_MIN, HOLD_MS_MAX = 1_000, 3_600_000  #: short, because a hold cannot be ended early
 HOSTS_PER_PAGE = 100
@@ -715,6 +729,86 @@ class DeleteSecret(Request[None], frozen=True):
     name: Text
 
 
+# ---- blobs; see `tiflow.store`
+
+
+class KeepBlobs(Request[Kept], frozen=True):
+    """Let a lease keep blobs, and bring them to two machines. Repeat it until they are safe."""
+
+    lease: Name  #: drawn by the client
+    project: Name
+    blobs: Blobs
+    avoid: Annotated[tuple[Text, ...], Meta(max_length=100)] = ()  #: holders to which the client could not write
+    result: ResultFile | None = None  #: has the content of the only blob
+    only_lease: bool = False  #: whether the client no longer has the data
+
+
+class RenewLeases(Request[tuple[str, ...]], frozen=True):
+    """Renew and end leases of blobs. Return those that the leader does not know."""
+
+    reads = True
+    renew: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
+    end: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
+
+
+class FindBlobs(Request[Sources], frozen=True):
+    reads = True
+    project: Name
+    blobs: Blobs
+    holder: Text = ""  #: the one that asks; "": a client
+
+
+class ReportBlobs(Request[Orders], frozen=True):
+    """Tell the leader what has changed in a store since the last report."""
+
+    reads = True
+    holder: Text
+    series: Name  #: drawn for the first report, which begins with an empty store
+    is_first: bool = False
+    machine: Annotated[str, Meta(max_length=64)] = ""
+    added: Annotated[tuple[tuple[Key, Count], ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()  #: see `Orders`
+    removed: Annotated[tuple[Key, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
+    lacks_bytes: Count = 0  #: disk space that the holder needs
+    is_leaving: bool = False
+
+
+class HolderRequest(Request[Reply], frozen=True):
+    """Base class of the methods that executors serve, too. A master relays reads and writes for other holders."""
+
+    anywhere = True
+    holder: Text
+    project: Name
+
+
+class WriteBlobs(HolderRequest[int], frozen=True):
+    """Continue blobs that the holder expects. Return how many bytes of the last one it has."""
+
+    parts: Annotated[tuple[Part, ...], Meta(max_length=BLOBS_PER_REQUEST)]
+
+
+class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
+    """Return the next PART_BYTES of the blobs, from `offset` in the first one on."""
+
+    reads = True
+    blobs: Blobs
+    offset: Offset = 0
+    recheck: bool = False  #: whether the holder must check the first blob, because it has arrived damaged
+
+
+class ExpectBlobs(HolderRequest[None], frozen=True):
+    """Reserve disk space for blobs that a client is going to write."""
+
+    blobs: Blobs
+
+
+class CopyBlobs(HolderRequest[None], frozen=True):
+    """Fetch blobs from other holders, or copy one from a result. Return when the leader knows that."""
+
+    blobs: Blobs
+    source: Route | None = None
+    result: ResultFile | None = None
+
+
 # ---- only between masters
 
 
@@ -769,7 +863,11 @@ class ReadValue(Request[bytes | None], frozen=True):
     name: Text
 
 
-METHODS: dict[str, type[Request[Any]]] = {kind.__name__: kind for kind in Request.__subclasses__()}
+METHODS: dict[str, type[Request[Any]]] = {
+    kind.__name__: kind  # type: ignore[misc]
+    for kind in (*Request.__subclasses__(), *HolderRequest.__subclasses__())
+    if kind is not HolderRequest
+}
 #: the methods that a follower answers from its own copy if the caller asks for it
 STALE_READS = frozenset((
     GetJob, ListJobs, ListTasks, GetAttempts, GetErrors, GetTimeline, JobEvents, GetJobStory, ListExecutors,
@@ -789,9 +887,9 @@ def encode_request(request: Request[Any]) -> bytes:
         raise InvalidArgument(f"{request!r:.200}: a number is too large; use one below 2**63") from None
 
 
-def path(kind: type[Request[Any]]) -> str:
+def path(kind: type[Request[Any]], service: str = SERVICE) -> str:
     """Return the path of a method for gRPC."""
-    return f"/{SERVICE}/{kind.__name__}"
+    return f"/{service}/{kind.__name__}"
 
 
 def check_request_size(kind: type[Request[Any]], data: bytes) -> None:

@@ -10,8 +10,9 @@ import grpc.aio
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.channel import OPTIONS
-from tiflow.rpc.executor_reads import call_executor
+from tiflow.rpc.executor_reads import call_executor, holder_call, read_error
 from tiflow.rpc.tls import Credentials, open_aio_channel
+from tiflow.spec.blobs import Route
 
 Reply = TypeVar("Reply")
 Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
@@ -73,6 +74,16 @@ class Channels:
         call = self._channel(address).unary_stream(api.path(kind))
         answers: AsyncIterator[bytes] = call(data, timeout=timeout_s, metadata=metadata)
         return answers
+
+    async def ask_holder(self, route: Route, request: api.HolderRequest[Reply], timeout_s: float) -> Reply:
+        """Send a request to a holder of blobs, or to a master that relays it. Raises TiflowError."""
+        path, metadata = holder_call(route, type(request))
+        call = self._channel(route.address, to_master=route.is_master).unary_unary(path)
+        try:
+            reply = await call(api.encode(request), timeout=timeout_s, metadata=metadata)
+        except grpc.RpcError as failure:
+            raise read_error(failure) from None
+        return api.decode_reply(type(request), reply)
 
     def executor(self, address: str) -> Any:
         """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.rpc import api
 from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.spec.blobs import Route
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.views import ExecutorInfo, TaskInfo
 from tiflow.startup import Deferred
@@ -42,6 +44,13 @@ def call_executor(
     """Return a gRPC call that yields encoded replies."""
     call = channel.unary_stream(f"/tiflow.v1.Executor/{method}", _registered_method=True)
     return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
+
+
+def holder_call(route: Route, kind: type[api.Request[Any]]) -> tuple[str, tuple[tuple[str, bytes], ...]]:
+    """Return the path and the metadata for a request to a holder of blobs."""
+    if route.is_master:
+        return api.path(kind), ()
+    return api.path(kind, api.STORE_SERVICE), ((EXPECTED_UID, route.holder.encode()), (TICKET, route.ticket))
 
 
 def decode_reply(method: str, data: bytes) -> Any:

@@ -29,9 +29,9 @@ PROBE_AGAIN_S = 10.0
 TICKET_S = 1.0  #: time limit for getting a ticket; without one, a master relays
 TICKETS_MAX = 10_000
 #: gRPC keeps connecting to executors that can never be reached
-_DIRECT_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_reconnect_backoff_ms": 10_000}).items())
+DIRECT_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_reconnect_backoff_ms": 10_000}).items())
 #: a separate connection, so that a download does not delay the renewal of a pool's lease
-_RELAY_OPTIONS = (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))
+RELAY_OPTIONS = (*OPTIONS, ("grpc.use_local_subchannel_pool", 1))
 
 
 class Interrupted(Unavailable):
@@ -191,7 +191,7 @@ class ExecutorRoutes:
     def _channel(self, address: str, *, relays: bool = False) -> Any:
         with self._lock:
             if (address, relays) not in self._channels:
-                options = _RELAY_OPTIONS if relays else _DIRECT_OPTIONS
+                options = RELAY_OPTIONS if relays else DIRECT_OPTIONS
                 self._channels[address, relays] = self._masters.open_channel(
                     address, self._masters.tls, options, to_master=relays
                 )

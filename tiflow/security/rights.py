@@ -37,6 +37,7 @@ class Right(Struct, frozen=True):
     uid: str = ""  #: uid of such a job
     schedule: str = ""  #: name of such a schedule
     spec: str = ""  #: description of a new job, which must be in these projects, too
+    project: str = ""  #: name of such a project
 
 
 _MASTERS, _VIEW, _OPERATE, _ADMINISTER = Right(), Right(VIEWER), Right(OPERATOR), Right(ADMIN)
@@ -90,6 +91,15 @@ RIGHTS: Final = {
     "GetCheckpoint": _CHECKPOINTS,
     "DeleteCheckpoint": _CHECKPOINTS,
     "ListCheckpoints": _CHECKPOINTS,
+    # ---- blobs. Executors hold those of all projects, and can read the ones whose SHA-256 they know
+    "KeepBlobs": Right(SUBMITTER, repeats=True, project="project"),
+    "RenewLeases": Right(SUBMITTER, (TASK,)),
+    "FindBlobs": Right(SUBMITTER, (EXECUTOR,), project="project"),
+    "WriteBlobs": Right(SUBMITTER, repeats=True, project="project"),
+    "ReadBlobs": Right(SUBMITTER, (EXECUTOR,), is_audited=True, project="project"),
+    "ReportBlobs": Right(also=(EXECUTOR,)),
+    "ExpectBlobs": _MASTERS,
+    "CopyBlobs": _MASTERS,
     # ---- schedules and projects
     "CreateSchedule": Right(SUBMITTER, adds=True, schedule="name", spec="spec"),
     "UpdateSchedule": Right(SUBMITTER, adds=True, schedule="name"),  # its project cannot change
@@ -124,6 +134,10 @@ RIGHTS: Final = {
     "Executor/ReadItems": _MASTERS,
     "Executor/Attempts": _MASTERS,
     "Executor/Inspect": _MASTERS,
+    "Store/WriteBlobs": Right(VIEWER, project="project"),  # with a ticket for the project
+    "Store/ReadBlobs": Right(VIEWER, project="project"),
+    "Store/ExpectBlobs": _MASTERS,
+    "Store/CopyBlobs": _MASTERS,
     # ---- the cluster
     "RaftStatus": _VIEW,
     "ClusterStatus": _VIEW,

@@ -15,12 +15,13 @@ _TASK_TOKEN = re.compile(r"tt_([0-9a-f]{16})([0-9a-f]{8})([0-9a-f]{8})_[0-9a-f]{
 
 
 class Ticket(Struct, frozen=True, array_like=True):
-    """The leader's permission to call one executor about one job."""
+    """The leader's permission to call one executor about one job, or about the blobs of one project."""
 
     job_uid: int
     expires_at_ms: int  #: by the leader's clock
     revoked_revision: int  #: of the last revocation that the leader had seen; a later one ends the ticket
     member: tuple[str, int] | None = None  #: name and attempt of the member that may call; None: it is for reading
+    project: str = ""  #: whose blobs the caller may read and write; then `job_uid` is 0
 
 
 def sign_ticket(key: bytes, ticket: Ticket) -> bytes:

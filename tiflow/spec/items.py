@@ -1,9 +1,10 @@
 """The encoding of a group's items: blocks of msgpack, each an array of ITEMS_PER_BLOCK items, the last one shorter.
 
-Only clients and workers decode items. Masters cut ranges out of the blocks by copying bytes.
+Only clients and workers decode items. Masters cut ranges out of the blocks by copying bytes. Long lists are not in
+the log, but in blobs, which are called pages: msgpack arrays of any length.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -15,6 +16,10 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
+
+PAGE_BYTES, PAGE_ITEMS = 512 << 10, 16_384  #: a page ends after either, unless there would be too many
+PAGES = 1_000  #: about this many at most
+PAGE_BYTES_MAX = 256 << 20
 
 _encode = msgpack.Encoder().encode
 _decode_raw = msgpack.Decoder(list[msgspec.Raw]).decode
@@ -51,6 +56,40 @@ def items_slice(blocks: Sequence[bytes], start: int, stop: int) -> bytes:
         raw += _decode_raw(block)
     base = first * ITEMS_PER_BLOCK
     return _encode(raw[start - base : stop - base])
+
+
+def paginate(blocks: Sequence[bytes]) -> Iterator[tuple[int, int, list[bytes | memoryview]]]:
+    """Yield the pages for items: the range [start, stop) of their items, and the parts of their bytes."""
+    page_bytes = min(max(PAGE_BYTES, sum(map(len, blocks)) // PAGES), PAGE_BYTES_MAX // 2)
+    parts: list[bytes | memoryview] = []
+    start = stop = size = 0
+    for count, data in _runs(blocks, page_bytes):
+        parts.append(data)
+        stop, size = stop + count, size + len(data)
+        if size >= page_bytes or stop - start >= PAGE_ITEMS:
+            yield start, stop, [b"\xdd" + (stop - start).to_bytes(4), *parts]
+            start, size, parts = stop, 0, []
+    if parts:
+        yield start, stop, [b"\xdd" + (stop - start).to_bytes(4), *parts]
+
+
+def _runs(blocks: Sequence[bytes], bytes_max: int) -> Iterator[tuple[int, memoryview]]:
+    """Yield the number and the bytes of consecutive items: whole blocks, or single items of large blocks."""
+    for block in blocks:
+        if len(block) <= bytes_max:
+            yield items_in(block), memoryview(block)[3 if block[0] == 0xDC else 1 :]
+        else:
+            yield from ((1, memoryview(item)) for item in _decode_raw(block))
+
+
+def decode_page(data: bytes, count: int) -> list[msgspec.Raw]:
+    """Return the `count` items of a page. Raises ValueError."""
+    if data[:5] != b"\xdd" + count.to_bytes(4):  # checked first: each item takes memory
+        raise ValueError(f"a page does not have {count} items")
+    try:
+        return _decode_raw(data)
+    except RecursionError:
+        raise ValueError("an item is nested too deeply") from None
 
 
 def items_count(blocks: Sequence[bytes]) -> int:

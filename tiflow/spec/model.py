@@ -235,7 +235,7 @@ class Limits(Record, frozen=True):
 class Blob(NamedTuple):
     """Data in the stores of the cluster, which is not in the log (`tiflow.store`). Each project has its own blobs."""
 
-    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
+    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$", min_length=64, max_length=64)]
     size_bytes: Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)]
 
 
@@ -282,6 +282,11 @@ class GroupSpec(Record, frozen=True):
     #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
     secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
+
+    @property
+    def has_pages(self) -> bool:
+        """Whether the items are in attachments."""
+        return any(one.role == "items" for one in self.attachments)
 
     @property
     def items_from(self) -> str:

@@ -9,7 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.items import check_items, check_texts, check_values, items_count
+from tiflow.spec.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
@@ -100,6 +100,7 @@ def check_group(group: GroupSpec, at: str = "") -> None:
     check_fields(group.limits, f"{at}limits.")
     _check_work(group, at)
     _check_items(group, at)
+    _check_attachments(group, f"{at}attachments")
     for selector in group.selectors:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
@@ -149,6 +150,20 @@ def _check_items(group: GroupSpec, at: str) -> None:
             check_texts(group.items, f"{at}items")
         if (count := items_count(group.items)) != group.count:
             raise InvalidField(f"{at}count", f"differs from the number of items, {count}", group.count)
+
+
+def _check_attachments(group: GroupSpec, key: str) -> None:
+    listed = 0  # tasks whose items are in the pages so far
+    for one in group.attachments:
+        check_fields(one, f"{key}.")
+        if one.role == "items":
+            if one.start != listed or not 0 < one.stop - one.start <= 2 * PAGE_ITEMS:
+                raise InvalidField(key, f"pages must be in order, each with 1 to {2 * PAGE_ITEMS} items")
+            if one.blob.size_bytes > PAGE_BYTES_MAX:
+                raise InvalidField(key, f"a page must have at most {PAGE_BYTES_MAX} bytes; use smaller items")
+            listed = one.stop
+    if listed and (listed != group.count or group.items or not isinstance(group.work, Command | Python)):
+        raise InvalidField(key, "pages must have the items of all tasks, of a command or a function")
 
 
 def check_not_after(group: GroupSpec) -> None:

@@ -255,6 +255,7 @@ class ScheduleInfo(Struct, frozen=True):
     created_at_ms: Millis  #: time of the creation
     runs: tuple[RunInfo, ...] = ()  #: the latest runs, newest first
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
+    project: str = ""  #: project of its runs; older masters do not send it
 
 
 class TaskInfo(Struct, frozen=True):

@@ -15,6 +15,7 @@ from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
 from tiflow.master.access.tickets import TicketService
 from tiflow.master.attempts import AttemptService
+from tiflow.master.blobs.service import BlobService
 from tiflow.master.cluster import ClusterService
 from tiflow.master.event_log import EventLog
 from tiflow.master.framework import FrameworkService
@@ -53,6 +54,10 @@ WRITES = {
     "DrainExecutor",
     "MoveMetadata",
     "WriteValue",
+    "KeepBlobs",
+    "WriteBlobs",
+    "ExpectBlobs",
+    "CopyBlobs",
     "FinalizeUpgrade",
     "HoldCluster",
     "PauseJob",
@@ -101,6 +106,7 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
             StatusService,
             EventLog,
             HostService,
+            BlobService,
         )
         if hasattr(desk, method_name(kind))
     )

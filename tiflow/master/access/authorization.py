@@ -49,7 +49,9 @@ async def check_projects(
     if right.spec:
         request = replace(request, **{right.spec: _in_own_project(principal, getattr(request, right.spec))})
         project = getattr(request, right.spec).project
-    only_reads = hasattr(request, "holder") and not request.holder.attempt
+    if right.project:
+        request = replace(request, project=_own_project(principal, request.project))
+    only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
     unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
     if right.submits or right.adds or unarchives:
         check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
@@ -85,6 +87,8 @@ def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
         return request.uid, ""
     if right.job or right.uid:
         return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
+    if right.project:
+        return "data", request.project
     name: str = getattr(request, "name", "")
     if right.schedule:
         return name, getattr(
@@ -198,9 +202,14 @@ def _is_repeated(state: State, request: Any) -> bool:
 
 
 def _in_own_project(principal: Principal, spec: JobSpec) -> JobSpec:
-    if spec.project == DEFAULT_PROJECT and not principal.sees(DEFAULT_PROJECT):
+    project = _own_project(principal, spec.project)
+    return spec if project == spec.project else replace(spec, project=project)
+
+
+def _own_project(principal: Principal, project: str) -> str:
+    if project == DEFAULT_PROJECT and not principal.sees(DEFAULT_PROJECT):
         if len(principal.projects) > 1:
             raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
-        return replace(spec, project=principal.projects[0])
-    principal.check_sees(spec.project, f"project = {spec.project[:128]}")
-    return spec
+        return principal.projects[0]
+    principal.check_sees(project, f"project = {project[:128]}")
+    return project

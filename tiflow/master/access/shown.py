@@ -8,9 +8,12 @@ from tiflow.spec.views import TaskInfo
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
-    """Items are always left out, because they may have megabytes."""
+    """Items and attachments are always left out, because they may have megabytes."""
     sees_input = principal.has_role(SUBMITTER)
-    groups = (replace(one, items=(), work=one.work if sees_input else _outline(one.work)) for one in spec.groups)
+    groups = (
+        replace(one, items=(), attachments=(), work=one.work if sees_input else _outline(one.work))
+        for one in spec.groups
+    )
     return replace(spec, groups=tuple(groups))
 
 

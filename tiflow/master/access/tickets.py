@@ -36,9 +36,15 @@ class TicketService:
         executor = state.names.get(tasks[0].executor, "")
         return address, self._sign(executor, job.uid, caller, (sender, holder.attempt))
 
-    def _sign(self, executor: str, job_uid: int, caller: Caller, member: tuple[str, int] | None = None) -> bytes:
+    def for_blobs(self, executor: str, project: str, caller: Caller) -> bytes:
+        return self._sign(executor, 0, caller, project=project)
+
+    def _sign(
+        self, executor: str, job_uid: int, caller: Caller, member: tuple[str, int] | None = None, project: str = ""
+    ) -> bytes:
         principal = self._authenticator.check(caller.principal)  # it may have been revoked in the meantime
         until_ms = self._reader.leader.wall_ms() + TICKET_MS
         until_ms = min(until_ms, principal.expires_at_ms or until_ms)
         key = self.key_of(executor)
-        return key and sign_ticket(key, Ticket(job_uid, until_ms, self._reader.state.access.revoked_revision, member))
+        revision = self._reader.state.access.revoked_revision
+        return key and sign_ticket(key, Ticket(job_uid, until_ms, revision, member, project))

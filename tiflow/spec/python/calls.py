@@ -12,16 +12,18 @@ The items and results of `run_python` are pickled only if msgpack cannot represe
 import pickle
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from types import BuiltinFunctionType, FunctionType
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import cloudpickle
 from msgspec import msgpack
 
+from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.python import json_copy, pickler, singletons, versions
 from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
+from tiflow.spec.python.packing import Fetch, NeedsPackage, Package, content
 from tiflow.spec.python.reducers import MAIN_NAMES
 from tiflow.spec.python.running import run
 
@@ -30,6 +32,7 @@ Outcome: TypeAlias = list[Any]
 CLOUDPICKLE: str = cloudpickle.__version__
 THE_INITIALIZER = "the initializer"  #: prefix of errors that break the whole pool
 TRACEBACK_CHARS_MAX = 64 << 10
+PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
 _SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
@@ -41,44 +44,84 @@ def dumps(value: object) -> bytes:
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if type(value) in _SIMPLE else pickler.dumps(value)
 
 
+class Packer(Protocol):
+    """Makes packages of the parts of calls that need one."""
+
+    inline_bytes: int  #: size of a pickle that needs none
+
+    def pack(
+        self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
+    ) -> tuple[Any, pickler.Pickler]:
+        """Like `pickler.pack_for_call`. The first value must be equal for equal content."""
+
+
 class PickledFunction:
-    """A function with its current state, and a pickler of its arguments, for `script.Loader`.
+    """A function with its current state, and a pickler of its arguments, for `script.Loader`. Each of them is bytes,
+    or what `packer` returns.
 
     The arguments refer to the objects that the function has brought, so that a call has each of them only once.
     `may_change`: whether the user's code, such as a generator, runs between the arguments of two calls.
     Raises the errors of pickling.
     """
 
-    def __init__(self, function: Callable[..., Any], *, may_change: bool = False) -> None:
-        self._function, self._may_change = function, may_change
+    def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
+        self._function, self._packer, self._may_change = function, packer, may_change
         self._first: pickler.Pickler | None = None
         self._data_ids: set[int] | None = None
+        self.pickled: Any
         if goes_by_name(function):
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
         else:
-            self.pickled, self._first = pickler.dump_for_call(function)
+            self.pickled, self._first = self._dump_function()
+
+    def _dump_function(self) -> tuple[Any, pickler.Pickler]:
+        try:
+            return pickler.dump_for_call(self._function, None, INLINE_BYTES_MAX)
+        except NeedsPackage:
+            pass  # outside of the handler, so that errors do not show this one
+        return self._packer.pack(self._function, None, (), "the function")
 
     def warn_of_copies(self, *, has_initializer: bool = False) -> None:
         """See `singletons.warn_of_copies`. An initializer may seed the generators."""
         if self._first is not None:
             singletons.warn_of_copies(self._first.used, () if has_initializer else self._first.generators)
 
-    def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Pickle the arguments for `call`."""
-        if not kwargs and _SIMPLE.issuperset(map(type, args)):
+        if (
+            not kwargs
+            and _SIMPLE.issuperset(map(type, args))
+            and sum(map(sys.getsizeof, args)) < INLINE_BYTES_MAX // 2
+        ):
             return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
-        return self.dump_item((args, kwargs))
+        return self.dump_item((args, kwargs), (*args, *kwargs.values()))
 
-    def dump_item(self, item: object) -> bytes:
+    def dump_item(self, item: object, parts: Sequence[object] = ()) -> Any:
+        """`parts`: see `pickler.pack_for_call`."""
+        with suppress(NeedsPackage):
+            return self._dump_small(item, self._packer.inline_bytes)
+        first = None if self._first is None or self._is_outdated() else self._first
+        return self._packer.pack(item, first, parts if len(parts) <= PARTS_MAX else (), "the arguments")[0]
+
+    def _dump_small(self, item: object, bytes_max: int) -> bytes:
         if self._first is None:
-            return pickler.dump_for_call(item)[0]
+            return pickler.dump_for_call(item, None, bytes_max)[0]
         if self._data_ids is None:
             self._data_ids = self._first.data_ids()
-        probe = pickler.Probe(item)  # referring to the function takes time for each of its objects
+        probe = pickler.Probe(item, bytes_max)  # referring to the function takes time for each of its objects
         if self._data_ids.isdisjoint(probe.memo.copy()):
-            return probe.pickled or pickler.dump_for_call(item, self._first)[0]
-        is_outdated = self._may_change and pickler.dump_for_call(self._function)[0] != self.pickled
-        return pickler.dump_for_call(item, None if is_outdated else self._first)[0]
+            return probe.pickled or pickler.dump_for_call(item, self._first, bytes_max)[0]
+        return pickler.dump_for_call(item, None if self._is_outdated() else self._first, bytes_max)[0]
+
+    def _is_outdated(self) -> bool:
+        return self._may_change and bool(self._dump_function()[0] != self.pickled)
+
+
+def dump_item(item: object, packer: Packer, name: str) -> Any:
+    """Pickle a value that is loaded without a pickled function. Return bytes, or what `packer` returns."""
+    with suppress(NeedsPackage):
+        return pickler.dump_for_call(item, None, packer.inline_bytes)[0]
+    return packer.pack(item, None, (), name)[0]
 
 
 def goes_by_name(function: object) -> bool:
@@ -116,15 +159,18 @@ def misfit(python: str, cloudpickle_version: str) -> str:
     return ""
 
 
-def encode(value: object, dump_item: Callable[[object], bytes] | None = None) -> bytes:
-    """Encode a result of any type, or an item with `dump_item`. Raises the errors of pickling."""
+def encode(value: object) -> bytes:
+    """Encode a result of any type. Raises the errors of pickling."""
     if (plain := encode_plain(value)) is not None:
         return plain
-    dumped = (dump_item or dumps)(value)
-    try:  # only workers read pickled items, and a copy would count towards the size limit of the job
-        pickled = Pickled(b"" if dump_item else json_copy.of_pickled(value, len(dumped)), dumped)
+    dumped = dumps(value)
+    try:
+        return encode_pickled(Pickled(json_copy.of_pickled(value, len(dumped)), dumped))
     except NoJson as error:
-        pickled = Pickled(b"", dumped, str(error))
+        return encode_pickled(Pickled(b"", dumped, str(error)))
+
+
+def encode_pickled(pickled: Pickled) -> bytes:
     return msgpack.encode(msgpack.Ext(PICKLED, msgpack.encode(pickled)))
 
 
@@ -172,6 +218,12 @@ def value_of(encoded: bytes) -> Any:
         error = loaded if isinstance(loaded, BaseException) else error
     error.__cause__ = RemoteTraceback(trace)
     raise error
+
+
+def unpack(package: Package, fetch: Fetch) -> Any:
+    """Return the value of a handle or a future. Raises the errors of unpickling, and the exception of an outcome."""
+    data = content(package, fetch)
+    return value_of(data) if package.kind == "outcome" else pickle.loads(data, buffers=map(fetch, package.buffers))
 
 
 class RemoteError(Exception):

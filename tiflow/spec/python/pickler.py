@@ -1,12 +1,14 @@
 """Pickles functions, arguments and results with the parts of `__main__` that they need; `script` loads them."""
 
 import io
+import math
 import os
 import pickle
 import sys
 import zlib
 from collections import ChainMap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache
 from importlib import import_module
@@ -19,7 +21,7 @@ import cloudpickle
 from msgspec import msgpack
 from msgspec.structs import astuple
 
-from tiflow.spec.python import reducers, script, singletons
+from tiflow.spec.python import packing, reducers, script, singletons
 from tiflow.spec.python.reducers import MAIN_NAMES
 
 ARGV_BYTES_MAX = 16 << 10  #: size of the arguments; if they are longer, only the name of the script is sent
@@ -29,8 +31,9 @@ DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for 
 #: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
 _LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
+_INPUTS = (packing.Reference, Future)
 _SUBCLASSES = "__subclasses__"
-_OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, "cloudpickle.cloudpickle"})
+_OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
 _DASK_SHUFFLE = (
     "Dask shuffles through files of one machine, and would lose the rows on other machines; pass shuffle='tasks' to "
     "groupby of a bag, and call dask.config.set({'dataframe.shuffle.method': 'tasks'})"
@@ -43,7 +46,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     globals_ref: dict[int, dict[str, Any]]
 
     def __init__(self, file: Any) -> None:
-        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL)
+        self._writer = file if type(file) is packing.Writer else None
+        super().__init__(file, pickle.HIGHEST_PROTOCOL, self._writer and self._writer.take_buffer)
         main = sys.modules["__main__"]
         if main.__name__ == "__mp_main__":  # the script in a process that multiprocessing has spawned
             cloudpickle.register_pickle_by_value(main)
@@ -69,9 +73,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Return the ids of the pickled objects that a program can change, or tell from equal ones."""
         return {key for key, (_, obj) in self.memo.copy().items() if not _is_constant(type(obj))}
 
-    def dump_for_call(self, value: object) -> None:
-        """Pickle a value, and then what its code can find without naming it, for `script.Loader`."""
+    def dump_for_call(self, value: object, parts: Iterable[object] = ()) -> None:
+        """Pickle a value, and then what its code can find without naming it, for `script.Loader`. In a package,
+        `parts` of the value come first, each in a section of its own."""
         self._searches_left = SENTINELS_MAX
+        if self._writer is not None:
+            for part in parts:
+                self.dump(part)
+                self._writer.cut()
+                self._writer.package.skipped += 1
         self.dump(value)
         while _SUBCLASSES in self._names and self._classes:
             bases, self._classes = [cls for cls in self._classes if cls is not object], []
@@ -100,12 +110,22 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
+        if issubclass(kind, _INPUTS):
+            return self._reduce_input(obj)
         if kind.__module__ == "partd.file":
             raise pickle.PicklingError(_DASK_SHUFFLE)
         reduced = singletons.reduce(obj)
         if reduced is None and singletons.is_generator(kind):
             self.generators.append(obj)
         return reduced or NotImplemented
+
+    def _reduce_input(self, obj: object) -> Any:
+        if self._writer is None:
+            raise packing.NeedsPackage(
+                f"a {type(obj).__name__} can only be passed to a task, which gets its value; use that value here"
+            )
+        self._writer.package.inputs.append(obj)
+        return packing.input_at, (len(self._writer.package.inputs) - 1,)
 
     def _reduce_function(self, function: FunctionType) -> Any:
         if function.__module__ in _OWN_MODULES:
@@ -150,8 +170,8 @@ def _special_names(code: CodeType) -> frozenset[str]:
 class Probe(Pickler):
     """Pickles a value up to the functions and classes that are sent by value. If it has any, `pickled` is None."""
 
-    def __init__(self, value: object) -> None:
-        super().__init__(file := io.BytesIO())
+    def __init__(self, value: object, bytes_max: float) -> None:
+        super().__init__(_BoundedFile(file := io.BytesIO(), bytes_max))
         self._is_whole, self._searches_left = True, SENTINELS_MAX
         self.dump(value)
         self.pickled = file.getvalue() if self._is_whole else None
@@ -168,7 +188,7 @@ def _is_by_value(reduced: Any) -> bool:
 
 
 class BoundedPickler(Pickler):
-    """Raises OverflowError instead of writing more than `bytes_max` to `file`."""
+    """Raises NeedsPackage instead of writing more than `bytes_max` to `file`."""
 
     def __init__(self, file: io.BytesIO, bytes_max: int) -> None:
         super().__init__(_BoundedFile(file, bytes_max))
@@ -178,17 +198,17 @@ class BoundedPickler(Pickler):
         kind = type(obj)  # not the object, whose `__getattr__` may change it
         size = getattr(obj, "nbytes", 0) if kind.__module__ not in MAIN_NAMES and hasattr(kind, "nbytes") else 0
         if isinstance(size, int) and size > self._bytes_max:
-            raise OverflowError  # before a large array is copied
+            raise packing.NeedsPackage  # before a large array is copied
         return super().reducer_override(obj)
 
 
 class _BoundedFile:
-    def __init__(self, file: io.BytesIO, bytes_max: int) -> None:
+    def __init__(self, file: io.BytesIO, bytes_max: float) -> None:
         self._file, self._bytes_max = file, bytes_max
 
     def write(self, data: Any) -> int:
         if self._file.tell() + memoryview(data).nbytes > self._bytes_max:
-            raise OverflowError
+            raise packing.NeedsPackage
         return self._file.write(data)
 
 
@@ -199,19 +219,44 @@ def dumps(value: object) -> bytes:
         return file.getvalue()
 
 
-def dump_for_call(value: object, first: Pickler | None = None) -> tuple[bytes, Pickler]:
-    """Pickle a part of a call for `script.Loader`. `first` has pickled the part that is loaded before this one."""
+def dump_for_call(value: object, first: Pickler | None = None, bytes_max: float = math.inf) -> tuple[bytes, Pickler]:
+    """Pickle a part of a call for `script.Loader`. `first` has pickled the part that is loaded before this one.
+    Raises NeedsPackage, also if there are more than `bytes_max`."""
     with io.BytesIO() as file:
-        pickler = Pickler(file)
-        if first is not None:
-            file.write(script.CONTINUED)
-            pickler.continue_from(first)
+        pickler = _begin(_BoundedFile(file, bytes_max), first)
         pickler.dump_for_call(value)
         return file.getvalue(), pickler
 
 
+def pack_for_call(
+    value: object, writer: packing.Writer, first: Pickler | None = None, parts: Iterable[object] = ()
+) -> tuple[packing.Package, Pickler]:
+    """Like `dump_for_call`, for any size. `parts`: objects in the value that other calls may have, too."""
+    pickler = _begin(writer, first)
+    pickler.dump_for_call(value, parts)
+    writer.cut()
+    return writer.package, pickler
+
+
+def pack(value: object, writer: packing.Writer) -> packing.Package:
+    """Like `dumps`, for any size."""
+    Pickler(writer).dump(value)
+    writer.cut()
+    return writer.package
+
+
+def _begin(file: Any, first: Pickler | None) -> Pickler:
+    pickler = Pickler(file)
+    if first is not None:
+        file.write(script.CONTINUED)
+        if type(file) is packing.Writer:
+            file.cut()
+        pickler.continue_from(first)
+    return pickler
+
+
 def describe_problem_globals(value: object) -> list[str]:
-    """Describe the globals of the script that prevent `value` from being sent: unpicklable or large ones."""
+    """Describe the globals of the script that may prevent `value` from being sent: unpicklable or large ones."""
     pickler = Pickler(io.BytesIO())
     with suppress(Exception):
         pickler.dump(value)
@@ -221,6 +266,8 @@ def describe_problem_globals(value: object) -> list[str]:
             continue  # the globals that it uses are in `used`, too
         try:
             size = len(dumps(used))
+        except packing.NeedsPackage:
+            continue
         except Exception:  # noqa: BLE001  whatever a __reduce__ raises
             found.append(f"the global {name} of the script cannot be pickled{singletons.advice(name, used)}")
         else:

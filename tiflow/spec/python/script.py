@@ -14,7 +14,7 @@ import pickle
 import sys
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
@@ -210,17 +210,23 @@ class Loader:
 
     _file: io.BytesIO
     _unpickler: pickle.Unpickler
+    _buffers: list[Any]
 
-    def load(self, pickled: bytes) -> Any:
+    def load(self, pickled: bytes, buffers: Sequence[Any] = (), skipped: int = 0) -> Any:
+        """`buffers` and `skipped`: see `packing.Package`."""
         global _loading_call
         if pickled[:1] == CONTINUED:
             self._file.__init__(pickled)  # type: ignore[misc]  # an unpickler cannot get another file
             self._file.seek(len(CONTINUED))
         else:
             self._file = io.BytesIO(pickled)
-            self._unpickler = pickle.Unpickler(self._file)
+            self._buffers = []
+            self._unpickler = pickle.Unpickler(self._file, buffers=self._buffers)
+        self._buffers += buffers  # its iterator goes on with them
         _loading_call = True
         try:
+            for _ in range(skipped):
+                self._unpickler.load()
             value = self._unpickler.load()
             while self._file.tell() < len(pickled):  # what the call finds without naming it
                 self._unpickler.load()

@@ -1,0 +1,96 @@
+"""The leases by which a client keeps blobs in the cluster."""
+
+import os
+import queue
+import threading
+import time
+import weakref
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from tiflow.errors import TiflowError, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.channel import MasterChannel
+from tiflow.spec.blobs import BLOBS_PER_REQUEST
+
+RENEWALS = 6  #: per duration of a lease; a new leader must hear of it within one
+END_S_MAX = 1.0  #: for the request that ends leases; else they expire
+COLLECT_S = 0.1
+
+
+class Lease:
+    """It lasts as long as this object, at most until its client is closed."""
+
+    def __init__(self) -> None:
+        self.id = os.urandom(16).hex()
+        self.outlives_client = False
+
+
+class Leases:
+    """Renews leases in a thread, which runs while there are any. Thread-safe."""
+
+    def __init__(self, masters: MasterChannel) -> None:
+        self._masters = masters
+        self._lock = threading.Lock()
+        self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[Lease]]] = {}
+        self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
+        self._interval_s = 1.0
+        self._is_running = False
+
+    def hold(self, lease: Lease, request: api.KeepBlobs, lease_ms: int) -> None:
+        """Renew a lease that the leader has granted for `request`."""
+        request = replace(request, avoid=(), result=None, only_lease=True)
+        with self._lock:
+            self._interval_s = lease_ms / 1e3 / RENEWALS
+            self._held[lease.id] = request, weakref.ref(lease)
+            weakref.finalize(lease, self._dropped.put, lease.id).atexit = False
+            if not self._is_running:
+                self._is_running = True
+                threading.Thread(target=self._run, name="tiflow-leases", daemon=True).start()
+
+    def is_held(self, lease: Lease) -> bool:
+        return lease.id in self._held
+
+    def end(self, *ids: str) -> bool:
+        """End these leases, and those whose objects are gone. Return whether there were any."""
+        with self._lock:
+            while not self._dropped.empty():
+                with suppress(queue.Empty):
+                    ids += (self._dropped.get_nowait(),)
+            ended = tuple(id for id in ids if self._held.pop(id, None))
+        with suppress(TiflowError, ValueError):  # ValueError: another thread has closed the channel
+            for start in range(0, len(ended), BLOBS_PER_REQUEST):
+                self._masters.call(api.RenewLeases(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
+        return bool(ended)
+
+    def close(self) -> None:
+        with self._lock:
+            leases = [(id, lease()) for id, (_, lease) in self._held.items()]
+        self.end(*(id for id, lease in leases if not (lease and lease.outlives_client)))
+
+    def _run(self) -> None:
+        renewed_s = time.monotonic()
+        while True:
+            time.sleep(COLLECT_S)
+            self.end()
+            with self._lock:
+                if not self._held:
+                    self._is_running = False
+                    return
+            if time.monotonic() >= renewed_s + self._interval_s:
+                renewed_s = time.monotonic()
+                with suppress(TiflowError, ValueError):
+                    self._renew()
+
+    def _renew(self) -> None:
+        ids = tuple(self._held)
+        for start in range(0, len(ids), BLOBS_PER_REQUEST):
+            for id in self._masters.call(api.RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
+                try:
+                    if held := self._held.get(id):
+                        self._masters.call(held[0])
+                except Unavailable:
+                    raise
+                except TiflowError:
+                    continue  # for example, its project was deleted

@@ -1,0 +1,1 @@
+"""The leader's part of the stores of blobs; see `tiflow.store`."""

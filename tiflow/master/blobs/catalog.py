@@ -1,0 +1,194 @@
+"""What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
+
+A blob is *needed* while a lease of a client, a schedule, or a job in the state refers to it. When its job is
+archived, it is *spare* for a while, so that the job can be retried, and is removed early if room is needed. Other
+blobs are garbage.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from msgspec import Struct, field
+
+from tiflow.errors import ResourceExhausted
+from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
+from tiflow.values import show_size
+
+LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
+SPARE_JOBS_MAX = 16  #: archived jobs that are remembered for one blob
+
+
+class Entry(Struct, gc=False):
+    touched_s: float  #: when it was last leased, released or used
+    holders: set[str] = field(default_factory=set)
+    leases: int = 0
+    is_needed: bool = False  #: it may be true for longer than that, never for shorter
+    is_scheduled: bool = False  #: whether a schedule needs it
+    spare_until_ms: int = 0
+    #: the archived jobs for which it is spare; None: they are not all known, so only the time counts
+    spare_for: set[int] | None = field(default_factory=set)
+
+
+class Stock(Struct):
+    """A holder, according to its reports."""
+
+    series: str
+    machine: str
+    seen_s: float
+    keys: set[Key] = field(default_factory=set)
+    size_bytes: int = 0
+    is_leaving: bool = False
+    to_remove: set[Key] = field(default_factory=set)
+    to_keep: set[Key] = field(default_factory=set)  #: blobs whose `spare_until_ms` it must be told
+
+
+class Lease(Struct):
+    project: str
+    keys: Sequence[Key]
+    until_s: float
+
+
+class Catalog:
+    def __init__(self) -> None:
+        self.entries: dict[Key, Entry] = {}
+        self.stocks: dict[str, Stock] = {}  #: by holder
+        self.leases: dict[str, Lease] = {}
+        self.needed_bytes: Counter[str] = Counter()  #: by project
+        self._leased: Counter[str] = Counter()  #: by project
+
+    def entry(self, key: Key, now_s: float) -> Entry:
+        return self.entries.get(key) or self.entries.setdefault(key, Entry(now_s))
+
+    # ---- leases
+
+    def lease(self, id: str, project: str, keys: Sequence[Key], until_s: float, now_s: float) -> None:
+        """Begin or renew a lease. Raises ResourceExhausted."""
+        if id in self.leases:
+            self.leases[id].until_s = until_s
+            return
+        if self._leased[project] + max(1, len(keys)) > LEASED_MAX:
+            raise ResourceExhausted(
+                f"the clients of project {project} may keep at most {LEASED_MAX} values in the cluster; put fewer "
+                "and larger ones"
+            )
+        self.leases[id] = Lease(project, keys, until_s)
+        self._leased[project] += max(1, len(keys))
+        for key in keys:
+            entry = self.entry(key, now_s)
+            entry.leases += 1
+            self.set_needed(key, entry, now_s)
+
+    def end_lease(self, id: str, now_s: float) -> None:
+        if (lease := self.leases.pop(id, None)) is not None:
+            self._leased[lease.project] -= max(1, len(lease.keys))
+            for key in lease.keys:
+                self.entries[key].leases -= 1
+                self.entries[key].touched_s = now_s
+
+    def check_quota(self, project: str, keys: Iterable[Key], quota_bytes: int) -> None:
+        """Raise ResourceExhausted if the project may not need these blobs, too."""
+        new = (key for key in set(keys) if not (key in self.entries and self.entries[key].is_needed))
+        more_bytes, used_bytes = sum(key.blob.size_bytes for key in new), self.needed_bytes[project]
+        if used_bytes + more_bytes > quota_bytes:
+            raise ResourceExhausted(
+                f"project {project} may keep {show_size(quota_bytes)} of data in the cluster; it has "
+                f"{show_size(used_bytes)}, and this needs {show_size(more_bytes)} more; delete jobs or handles "
+                "that have data, or raise data.quota of the masters"
+            )
+
+    # ---- what is needed
+
+    def set_needed(self, key: Key, entry: Entry, now_s: float) -> None:
+        entry.touched_s = now_s
+        if not entry.is_needed:
+            entry.is_needed = True
+            self.needed_bytes[key.project] += key.blob.size_bytes
+
+    def set_unneeded(self, key: Key, entry: Entry) -> None:
+        if entry.is_needed:
+            entry.is_needed = entry.is_scheduled = False
+            self.needed_bytes[key.project] -= key.blob.size_bytes
+
+    def archive(self, uid: int, keys: Iterable[Key], until_ms: int) -> None:
+        """Keep the blobs of a job that has left the state."""
+        for key in keys:
+            if (entry := self.entries.get(key)) is not None:
+                entry.spare_until_ms = until_ms
+                if entry.spare_for is not None:
+                    entry.spare_for = entry.spare_for | {uid} if len(entry.spare_for) < SPARE_JOBS_MAX else None
+                self._tell_holders(key, entry)
+
+    def forget_deleted(self, key: Key, entry: Entry, deleted: Collection[int]) -> None:
+        """End the time of a spare blob if all its jobs were deleted."""
+        if entry.spare_for and not entry.spare_for.isdisjoint(deleted):
+            entry.spare_for = {uid for uid in entry.spare_for if uid not in deleted}
+            if not entry.spare_for:
+                entry.spare_until_ms = 0
+                self._tell_holders(key, entry)
+
+    def _tell_holders(self, key: Key, entry: Entry) -> None:
+        for holder in entry.holders:
+            self.stocks[holder].to_keep.add(key)
+
+    def discard(self, key: Key, entry: Entry) -> None:
+        """Let all holders remove a blob that is not needed."""
+        entry.spare_until_ms, entry.spare_for = 0, set()
+        for holder in entry.holders:
+            self.stocks[holder].to_remove.add(key)
+        if not entry.holders:
+            del self.entries[key]
+
+    # ---- holders
+
+    def begin_stock(self, holder: str, series: str, machine: str, now_s: float) -> Stock:
+        self.forget_stock(holder)
+        stock = self.stocks[holder] = Stock(series, machine, now_s)
+        return stock
+
+    def forget_stock(self, holder: str) -> None:
+        if (stock := self.stocks.pop(holder, None)) is not None:
+            for key in stock.keys:
+                self.entries[key].holders.discard(holder)
+
+    def add_copy(self, holder: str, key: Key, spare_until_ms: int, now_s: float) -> None:
+        entry, stock = self.entry(key, now_s), self.stocks[holder]
+        if spare_until_ms > entry.spare_until_ms and key not in stock.to_keep:
+            entry.spare_until_ms, entry.spare_for = spare_until_ms, None
+        if holder not in entry.holders:
+            entry.holders.add(holder)
+            stock.keys.add(key)
+            stock.size_bytes += key.blob.size_bytes
+
+    def remove_copy(self, holder: str, key: Key) -> None:
+        if key in (stock := self.stocks[holder]).keys:
+            stock.keys.remove(key)
+            stock.size_bytes -= key.blob.size_bytes
+            self.entries[key].holders.remove(holder)
+
+    def take_removals(self, holder: str, lacks_bytes: int, is_surplus: Callable[[Key], bool]) -> list[Key]:
+        """Return what a holder must remove, which no longer counts as a copy: garbage and, to free `lacks_bytes`,
+        spare blobs, the oldest first, and then surplus copies."""
+        stock, keys = self.stocks[holder], list[Key]()
+        while stock.to_remove and len(keys) < BLOBS_PER_REQUEST:
+            key = stock.to_remove.pop()
+            if key in stock.keys and not (self.entries[key].is_needed or self.entries[key].spare_until_ms):
+                keys.append(key)
+                lacks_bytes -= key.blob.size_bytes
+                self.remove_copy(holder, key)
+        for key in sorted(stock.keys, key=self._worth) if lacks_bytes > 0 else ():
+            if lacks_bytes <= 0 or len(keys) == BLOBS_PER_REQUEST:
+                break
+            if not self.entries[key].is_needed or is_surplus(key):
+                keys.append(key)
+                lacks_bytes -= key.blob.size_bytes
+                self.remove_copy(holder, key)
+        return keys
+
+    def _worth(self, key: Key) -> tuple[bool, int]:
+        return self.entries[key].is_needed, self.entries[key].spare_until_ms
+
+    def take_times(self, holder: str) -> list[tuple[Key, int]]:
+        """See `Orders.keep_until_ms`."""
+        stock = self.stocks[holder]
+        keys = [stock.to_keep.pop() for _ in range(min(len(stock.to_keep), BLOBS_PER_REQUEST))]
+        return [(key, self.entries[key].spare_until_ms) for key in keys if key in stock.keys]

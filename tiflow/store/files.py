@@ -1,0 +1,138 @@
+"""The blobs on the disk of a holder. Methods block, and raise OSError.
+
+    <root>/<project>.<secret>/<sha256>     a complete blob. Its mtime says until when an archived job keeps it
+    <root>/<project>.<secret>/….tmp        one that is arriving
+
+Tasks read these files. They cannot list the root, and are told only the directory of their own project.
+"""
+
+import hashlib
+import os
+import re
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from tiflow.files import sync_directory
+from tiflow.spec.blobs import Key
+from tiflow.spec.model import Blob
+
+SYNC_BYTES = 16 << 20  #: a longer queue of writes would delay the fsyncs of Raft on the same disk
+SPARE_BYTES_MAX = 1 << 30  #: a twentieth of the disk, at most this much, is left for results and logs
+
+_is_digest = re.compile("[0-9a-f]{64}").fullmatch
+
+
+class Damaged(Exception):
+    """A blob does not have the content that its name promises."""
+
+
+class Incoming:
+    """A blob that arrives in parts. One thread at a time may use it."""
+
+    def __init__(self, blob: Blob, path: str) -> None:
+        self.offset = 0
+        self._blob, self._path = blob, path
+        self._draft = f"{path}.{os.urandom(4).hex()}.tmp"
+        self._hash = hashlib.sha256()
+
+    def append(self, data: bytes | memoryview) -> None:
+        """Add the next bytes. After the last ones, the file is durable and has its name. Raises Damaged."""
+        before, size = self.offset, self._blob.size_bytes
+        with open(self._draft, "ab") as file:
+            file.write(data)
+            file.flush()
+            self._hash.update(data)
+            self.offset += len(data)
+            if self.offset >= size:
+                if self.offset > size or self._hash.hexdigest() != self._blob.sha256:
+                    raise Damaged
+                os.fchmod(file.fileno(), 0o444)
+                os.utime(file.fileno(), (0, 0))
+                os.fsync(file.fileno())
+                os.rename(self._draft, self._path)
+            elif before // SYNC_BYTES != self.offset // SYNC_BYTES:
+                os.fdatasync(file.fileno())
+
+    def discard(self) -> None:
+        with suppress(OSError):
+            os.unlink(self._draft)
+
+
+class BlobFiles:
+    """The files below `root`. `reserve_bytes`: free space below which the process stops working."""
+
+    def __init__(self, root: str, reserve_bytes: int) -> None:
+        self.root = root
+        self._reserve_bytes = reserve_bytes
+        self._directories: dict[str, str] = {}  #: by project
+        self._making = threading.Lock()
+
+    def open(self) -> dict[Key, int]:
+        """Remove incomplete files. Return the blobs, and until when archived jobs keep them."""
+        found = {}
+        for directory in Path(self.root).glob("*.*"):
+            project = directory.name.rpartition(".")[0]
+            self._directories[project] = str(directory)
+            for path in directory.iterdir():
+                if _is_digest(path.name):
+                    status = path.stat()
+                    found[Key(project, Blob(path.name, status.st_size))] = max(0, status.st_mtime_ns // 10**6)
+                else:
+                    path.unlink()
+        return found
+
+    def directory(self, project: str) -> str:
+        """Return the directory of a project; "" before `make_directory`. This does not block."""
+        return self._directories.get(project, "")
+
+    def make_directory(self, project: str) -> None:
+        with self._making:
+            path = self._directories.get(project) or f"{self.root}/{project}.{os.urandom(16).hex()}"
+            if not os.path.isdir(path):
+                for directory in (self.root, path):
+                    os.makedirs(directory, exist_ok=True)
+                    os.chmod(directory, 0o711)
+                    sync_directory(os.path.dirname(directory))
+            self._directories[project] = path
+
+    def path(self, key: Key) -> str:
+        return f"{self._directories[key.project]}/{key.blob.sha256}"
+
+    def room_bytes(self) -> int:
+        """Return the disk space that new blobs may take; negative if the disk is too full already."""
+        disk = os.statvfs(self.root if self._directories else os.path.dirname(self.root))
+        spare_bytes = min(disk.f_blocks * disk.f_frsize // 20, SPARE_BYTES_MAX)
+        return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes - spare_bytes
+
+    def read(self, key: Key, offset: int, size_bytes: int) -> bytes:
+        """Raises Damaged if the file is missing or too short."""
+        try:
+            with open(self.path(key), "rb", buffering=0) as file:
+                data = os.pread(file.fileno(), size_bytes, offset)
+        except FileNotFoundError:
+            raise Damaged from None
+        if len(data) != size_bytes:
+            raise Damaged
+        return data
+
+    def is_intact(self, key: Key) -> bool:
+        try:
+            with open(self.path(key), "rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest() == key.blob.sha256
+        except OSError:
+            return False
+
+    def stamp(self, key: Key) -> int:
+        """Return a number that changes when a file is written or replaced; 0 if it is missing."""
+        try:
+            return os.stat(self.path(key)).st_ctime_ns
+        except OSError:
+            return 0
+
+    def keep_until(self, key: Key, at_ms: int) -> None:
+        os.utime(self.path(key), ns=(0, at_ms * 10**6))
+
+    def remove(self, key: Key) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(self.path(key))

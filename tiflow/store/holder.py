@@ -1,0 +1,230 @@
+"""A holder: serves its store to others, copies blobs from other holders, and reports to the leader."""
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from pathlib import Path
+from typing import Any, BinaryIO, TypeAlias
+
+import structlog
+
+from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.channels import Channels
+from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
+from tiflow.spec.model import Blob
+from tiflow.store.store import DamagedBlob, Store
+
+READ_S_MAX = 60.0  #: for one part; the source may first have to check a large file
+REPORTED_S_MAX = 0.5  #: time that a reply waits for the report of its changes
+RETRY_S = 0.2
+IDLE_S = 3_600.0
+
+Report: TypeAlias = Callable[[api.ReportBlobs], Awaitable[Orders]]
+
+log = structlog.get_logger()
+
+
+def machine() -> str:
+    """Return a name for the running kernel. Containers on one machine share it, and fail together."""
+    with suppress(OSError):
+        return sha256(Path("/proc/sys/kernel/random/boot_id").read_bytes()).hexdigest()[:16]
+    return "unknown"
+
+
+def _no_result(result: ResultFile) -> BinaryIO:
+    raise FileNotFoundError
+
+
+class Holder:
+    """The methods with a request raise TiflowError. `run` must be active.
+
+    Args:
+        id: See `Route.holder`.
+        report: Sends a report to the leader.
+        relays: Returns the addresses of the masters, which read from holders that this one cannot reach.
+        in_use: Returns the blobs that tasks need here.
+        open_result: Opens the result of a task. Raises OSError.
+    """
+
+    def __init__(
+        self,
+        id: str,
+        store: Store,
+        channels: Channels,
+        report: Report,
+        relays: Callable[[], Sequence[str]] = tuple,
+        in_use: Callable[[], Collection[Key]] = tuple,
+        open_result: Callable[[ResultFile], BinaryIO] = _no_result,
+    ) -> None:
+        self.id, self.store = id, store
+        self._channels, self._send, self._relays = channels, report, relays
+        self._in_use, self._open_result = in_use, open_result
+        self._machine = machine()
+        self._series = ""  #: "": the leader knows nothing of this store
+        self._reporting = asyncio.Lock()  # one at a time, so that orders are older than the next report
+        self._is_leaving = False
+
+    async def expect_blobs(self, request: api.ExpectBlobs) -> None:
+        await self.expect(request.project, request.blobs)
+        await self._reported()
+
+    async def write_blobs(self, request: api.WriteBlobs) -> int:
+        if not request.parts:
+            return 0
+        await self.store.write(request.project, request.parts)
+        await self._reported()
+        return self.store.offset(Key(request.project, request.parts[-1].blob))
+
+    async def read_blobs(self, request: api.ReadBlobs) -> Sequence[Part]:
+        if not request.blobs:
+            return ()
+        if request.recheck:
+            self.store.distrust(Key(request.project, request.blobs[0]))
+        return await self.store.read(request.project, request.blobs, request.offset)
+
+    async def copy_blobs(self, request: api.CopyBlobs) -> None:
+        missing = await self.expect(request.project, request.blobs)
+        if missing and request.source is not None:
+            await self.fetch(missing, request.source)
+        elif missing and request.result is not None:
+            await self._adopt(missing[0], request.result)
+        await self._reported()
+
+    async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
+        """Like `Store.expect`. If the disk is full, the leader first names blobs that can be removed."""
+        try:
+            return await self.store.expect(project, blobs)
+        except NoSpace:
+            if not self.store.blobs:
+                raise
+        with suppress(TiflowError):
+            await self._report([Key(project, blob) for blob in blobs])
+        return await self.store.expect(project, blobs)
+
+    async def fetch(self, keys: Sequence[Key], source: Route) -> None:
+        """Fetch expected blobs of one project. After an error, another source can continue."""
+        routes = [source, *(Route(address, address) for address in self._relays() if address != source.address)]
+        project = keys[0].project
+        while blobs := tuple(key.blob for key in keys if key not in self.store.blobs):
+            offset = self.store.offset(Key(project, blobs[0]))
+            parts = await self._read(routes, api.ReadBlobs(source.holder, project, blobs, offset))
+            if not parts or (parts[0].blob, parts[0].offset) != (blobs[0], offset):
+                raise Unavailable(f"{source.address} has sent other data")
+            if not parts[0].data and blobs[0].size_bytes:
+                raise Unavailable(f"{source.address} has sent no data")
+            try:
+                await self.store.write(project, parts)
+            except DamagedBlob:
+                for blob, _, _ in parts:  # the source removes a damaged file, and gets a new copy
+                    with suppress(TiflowError):
+                        await self._read(routes, api.ReadBlobs(source.holder, project, (blob,), recheck=True))
+                raise Unavailable(f"the data from {source.address} is damaged") from None
+
+    async def _read(self, routes: list[Route], request: api.ReadBlobs) -> Sequence[Part]:
+        """Read through the first of the routes that works. Those before it are removed."""
+        while True:
+            try:
+                return await self._channels.ask_holder(routes[0], request, READ_S_MAX)
+            except Unavailable:
+                if len(routes) == 1:
+                    raise
+                del routes[0]
+
+    async def _adopt(self, key: Key, result: ResultFile) -> None:
+        """Copy the file, and do not link it: its task may still have it open."""
+        try:
+            with self._open_result(result) as file:
+                while key not in self.store.blobs:
+                    offset = self.store.offset(key)
+                    if not (data := await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)):
+                        raise FileNotFoundError
+                    await self.store.write(key.project, [Part(key.blob, offset, data)])
+        except OSError:
+            raise NotFound(f"{self.store.name} does not have this result") from None
+
+    # ---- reports
+
+    async def run(self) -> None:
+        """Report changes at once, and all the time while the store has blobs. Runs until it is canceled."""
+        store, orders = self.store, Orders()
+        while True:
+            try:
+                await store.discard_abandoned()
+                if store.blobs or store.changed:
+                    orders = await self._report()
+            except TiflowError as error:
+                log.debug("blobs_not_reported", reason=str(error))
+                await asyncio.sleep(RETRY_S)
+                continue
+            if not store.changed:
+                await store.on_change.wait(orders.interval_ms / 1e3 if store.blobs or store.is_receiving else IDLE_S)
+
+    async def hand_over(self, has_leader: Callable[[], bool]) -> None:
+        """Return when other holders have all needed blobs that are here, or when there is no leader."""
+        self._is_leaving = True
+        while self.store.blobs and has_leader():
+            with suppress(TiflowError):
+                if not (await self._report()).last_copies:
+                    return
+            await asyncio.sleep(RETRY_S)
+
+    async def _reported(self) -> None:
+        """Report changes before a reply, so that the leader knows them when the caller asks it."""
+        if self.store.changed or self._reporting.locked():
+            reporting = asyncio.ensure_future(self._report_changes())
+            await asyncio.wait([reporting], timeout=REPORTED_S_MAX)
+
+    async def _report_changes(self) -> None:
+        with suppress(TiflowError):
+            await self._report(only_changes=True)
+
+    async def _report(self, wanted: Sequence[Key] = (), *, only_changes: bool = False) -> Orders:
+        """Report until the leader knows all changes, and follow its orders. `wanted`: blobs that need room."""
+        async with self._reporting:
+            if only_changes and not self.store.changed:
+                return Orders()
+            try:
+                while True:
+                    orders = await self._report_once(await self.store.lacks_bytes(wanted))
+                    if orders.is_known and (orders.remove or not self.store.changed):
+                        return orders
+            except BaseException:
+                self._series = ""
+                raise
+
+    async def _report_once(self, lacks_bytes: int) -> Orders:
+        store, is_first = self.store, not self._series
+        if is_first:
+            self._series, store.changed = os.urandom(8).hex(), dict.fromkeys(store.blobs)
+        keys = list(islice(store.changed, BLOBS_PER_REQUEST))
+        for key in keys:
+            del store.changed[key]
+        added = tuple((key, store.blobs[key]) for key in keys if key in store.blobs)
+        removed = tuple(key for key in keys if key not in store.blobs)
+        orders = await self._send(
+            api.ReportBlobs(
+                self.id, self._series, is_first, self._machine, added, removed, lacks_bytes, self._is_leaving
+            )
+        )
+        if not orders.is_known:
+            self._series = ""
+        if orders.remove:
+            await store.remove(orders.remove, self._is_needed())
+        for key, at_ms in orders.keep_until_ms:
+            await store.keep_until(key, at_ms)
+        return orders
+
+    def _is_needed(self) -> Callable[[Key], bool]:
+        """A blob that has changed since the report was sent may have been promised to a client."""
+        in_use: Any = None
+
+        def is_needed(key: Key) -> bool:
+            nonlocal in_use
+            in_use = self._in_use() if in_use is None else in_use
+            return key in self.store.changed or key in in_use
+
+        return is_needed
