@@ -7,6 +7,7 @@ from typing import Any, Self, Unpack
 from tiflow.aio.pool import Pool, T
 from tiflow.client.audit import AuditLines
 from tiflow.client.files import FileList, TaskFile
+from tiflow.client.handles import Handle
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.options import (

@@ -32,6 +32,10 @@ class Leases:
 
     def __init__(self, masters: MasterChannel) -> None:
         self._masters = masters
+        self._reset()
+        _all.add(self)
+
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[Lease]]] = {}
         self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
@@ -94,3 +98,15 @@ class Leases:
                     raise
                 except TiflowError:
                     continue  # for example, its project was deleted
+
+
+_all: "weakref.WeakSet[Leases]" = weakref.WeakSet()
+
+
+def _forget_after_fork() -> None:
+    """The leases belong to the parent, which has the thread."""
+    for leases in list(_all):
+        leases._reset()
+
+
+os.register_at_fork(after_in_child=_forget_after_fork)

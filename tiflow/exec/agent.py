@@ -223,12 +223,11 @@ class Agent:
         return actions + self._fill(now)
 
     def not_prepared(self, placement_id: int, error: str, *, final: bool) -> None:
-        """Fail the tasks of an assignment that cannot become ready."""
+        """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them."""
         if (placement := self._placements.pop(placement_id, None)) is not None:
+            kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
             for start, stop in placement.waiting:
-                self.outbox.ended(
-                    placement_id, start, stop, "failed", error=error, exit_code=NOT_STARTED, final=final
-                )
+                self.outbox.ended(placement_id, start, stop, kind, error=error, exit_code=code, final=final)
 
     # ---- events of the slots; `used`: cpu_us of all the tasks together, memory_bytes of the largest
 

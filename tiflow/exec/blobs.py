@@ -8,6 +8,7 @@ from functools import lru_cache, partial
 from typing import Any, BinaryIO
 
 import grpc
+import structlog
 from msgspec import Raw
 from msgspec.structs import replace
 
@@ -15,6 +16,7 @@ from tiflow.errors import NoSpace, TiflowError, Unavailable
 from tiflow.exec import layout, outputs
 from tiflow.exec.actions import Assignment
 from tiflow.exec.masters import Masters
+from tiflow.exec.preparing import BetterElsewhere
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
@@ -29,7 +31,10 @@ from tiflow.values import show_size
 #: time without progress after which tasks fail: the holders of their data may be restarting
 WAIT_S_MAX = 60.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
+NO_SPACE_PAUSE_S = 2.0
 PAGES_CACHED = 4
+
+log = structlog.get_logger()
 
 
 class Blobs:
@@ -51,6 +56,7 @@ class Blobs:
             uid, self.store, channels, masters.call, lambda: masters.addresses, self._in_use, self._open_result
         )
         self._fetching: dict[Key, asyncio.Event] = {}  #: set when the fetch has ended, in whatever way
+        self._given_up: dict[Key, float] = {}  #: when; further tasks do not wait for these blobs
 
     def handler(self) -> Any:
         """Return the gRPC service of the store."""
@@ -81,7 +87,17 @@ class Blobs:
         """See `preparing.Step`."""
         if not (attachments := assignment.spec.attachments):
             return assignment
-        await self.fetch([Key(assignment.project, one.blob) for one in attachments])
+        keys = [Key(assignment.project, one.blob) for one in attachments]
+        try:
+            await self.fetch(keys)
+        except NoSpace as error:
+            log.warning("blobs_not_fetched", throttle="blobs_not_fetched", job=assignment.job_id, reason=str(error))
+            blobs = tuple(key.blob for key in keys if key not in self.store.blobs)[:BLOBS_PER_REQUEST]
+            request = api.FindBlobs(assignment.project, blobs, self.holder.id, assignment.job_uid, assignment.group)
+            await asyncio.sleep(NO_SPACE_PAUSE_S)  # or this executor would get all tasks, because its slots are free
+            if (await self._masters.call(request)).can_run_elsewhere:
+                raise BetterElsewhere from None
+            raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
         assignment = replace(assignment, blob_dir=self.store.directory(assignment.project))
         if pages := [one for one in attachments if one.role == "items"]:
             return replace(assignment, items=await asyncio.to_thread(_items, assignment, pages))
@@ -105,11 +121,12 @@ class Blobs:
 
     async def _fetch_in_time(self, keys: list[Key]) -> None:
         pause_s, progress_s, size_bytes = PAUSE_S_MIN, time.monotonic(), 0
+        self._given_up = {key: at_s for key, at_s in self._given_up.items() if progress_s - at_s < WAIT_S_MAX}
         while True:
             try:
                 is_busy, reason = await self._fetch_once(keys), ""
-            except NoSpace as error:
-                raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
+            except NoSpace:
+                raise
             except TiflowError as error:
                 is_busy, reason = False, str(error)
             if not (keys := [key for key in keys if key not in self.store.blobs]):
@@ -117,7 +134,8 @@ class Blobs:
             before, size_bytes = size_bytes, sum(key.blob.size_bytes - self.store.offset(key) for key in keys)
             if is_busy or size_bytes < before:
                 progress_s = time.monotonic()
-            elif time.monotonic() - progress_s > WAIT_S_MAX:
+            elif time.monotonic() - progress_s > WAIT_S_MAX or (keys[0] in self._given_up and not reason):
+                self._given_up |= dict.fromkeys(keys, time.monotonic())
                 blob = keys[0].blob
                 what = f"the data of this task ({show_size(blob.size_bytes)}, SHA-256 {blob.sha256:.12})"
                 raise Unavailable(

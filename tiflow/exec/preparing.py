@@ -19,12 +19,17 @@ Step: TypeAlias = Callable[[Assignment], Awaitable[Assignment]]
 log = structlog.get_logger()
 
 
+class BetterElsewhere(Exception):
+    """A step has failed, but would succeed on another executor. The tasks are released without an attempt."""
+
+
 def needs_preparation(spec: GroupSpec) -> bool:
     return bool(spec.attachments)
 
 
 class Preparer:
-    """Runs `steps` in order for each assignment, and then calls `on_ready` or `on_error(placement, error, final)`."""
+    """Runs `steps` in order for each assignment, and then calls `on_ready` or `on_error(placement, error, final)`,
+    with an empty error after BetterElsewhere."""
 
     def __init__(
         self,
@@ -50,7 +55,7 @@ class Preparer:
         try:
             for step in self._steps:
                 assignment = await step(assignment)
-        except (CannotRun, OSError, TiflowError) as problem:
+        except (BetterElsewhere, CannotRun, OSError, TiflowError) as problem:
             error = problem
         except Exception as bug:  # it must not leave the tasks waiting forever
             log.exception("preparation_failed", job=assignment.job_id)
@@ -60,4 +65,5 @@ class Preparer:
             if error is None:
                 self._on_ready(replace(assignment, is_ready=True))
             else:
-                self._on_error(assignment.placement, cut(str(error)), isinstance(error, CannotRun))
+                text = "" if isinstance(error, BetterElsewhere) else cut(str(error) or type(error).__name__)
+                self._on_error(assignment.placement, text, isinstance(error, CannotRun))

@@ -102,8 +102,13 @@ class Service(StateReader):
         _, job = await self.find(await self.read(), request.id)
         if job.spec.open and not job.spec.framework:
             raise FailedPrecondition(f"job {job.id} is a pool, whose calls come from its program; run that again")
+        self._check_stored(job)
         spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
+
+    def _check_stored(self, job: Job) -> None:
+        if (blobs := self.leader.blobs) is not None:
+            blobs.check_stored(job)
 
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
         command = SubmitJob(self.with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
@@ -236,6 +241,9 @@ class Service(StateReader):
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid, caller)
+        job = (await self.find(await self.read(), request.id, uid))[1]
+        if job.retry_token != request.token:
+            self._check_stored(job)
         return await self.run_again(
             RetryTasks(request.id, request.token, uid, group=request.group, tasks=request.tasks, by=caller.name)
         )

@@ -756,6 +756,8 @@ class FindBlobs(Request[Sources], frozen=True):
     project: Name
     blobs: Blobs
     holder: Text = ""  #: the one that asks; "": a client
+    job_uid: Count = 0  #: with `group`, for `Sources.can_run_elsewhere`
+    group: Text = ""
 
 
 class ReportBlobs(Request[Orders], frozen=True):

@@ -7,7 +7,7 @@ from msgspec import Meta, Struct
 from tiflow.spec.model import BLOB_BYTES_MAX, Blob
 from tiflow.spec.rules import ID_CHARS
 
-PART_BYTES = 1 << 20  #: data per request or reply, which bounds the memory of all processes on its way
+PART_BYTES = 512 << 10  #: data per request or reply, which bounds the memory of all processes on its way
 BLOBS_PER_REQUEST = 1_000
 
 Name: TypeAlias = Annotated[str, Meta(pattern=f"^{ID_CHARS}\\Z", max_length=128)]  #: it can be part of a path
@@ -65,6 +65,7 @@ class Sources(Struct, frozen=True):
     routes: tuple[Route, ...] = ()
     holders: tuple[tuple[int, ...], ...] = ()  #: for each blob: positions in `routes`, the best first
     is_busy: bool = False  #: whether holders were left out because others read from them; ask again soon
+    can_run_elsewhere: bool = False  #: whether another executor has all the blobs, and suits the group
 
 
 class Orders(Struct, frozen=True):

@@ -17,7 +17,7 @@ from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ITEMS_PER_BLOCK
 
-PAGE_BYTES, PAGE_ITEMS = 512 << 10, 16_384  #: a page ends after either, unless there would be too many
+PAGE_BYTES, PAGE_ITEMS = 250 << 10, 16_384  #: a page ends after either, unless there would be too many
 PAGES = 1_000  #: about this many at most
 PAGE_BYTES_MAX = 256 << 20
 

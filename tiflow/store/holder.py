@@ -4,12 +4,14 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias
+from typing import BinaryIO, TypeAlias
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
@@ -160,6 +162,9 @@ class Holder:
                 log.debug("blobs_not_reported", reason=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
+            if orders.remove:
+                await asyncio.sleep(RETRY_S)  # the leader names those again that are still in use
+                orders = replace(orders, remove=())
             if not store.changed:
                 await store.on_change.wait(orders.interval_ms / 1e3 if store.blobs or store.is_receiving else IDLE_S)
 
@@ -220,11 +225,5 @@ class Holder:
 
     def _is_needed(self) -> Callable[[Key], bool]:
         """A blob that has changed since the report was sent may have been promised to a client."""
-        in_use: Any = None
-
-        def is_needed(key: Key) -> bool:
-            nonlocal in_use
-            in_use = self._in_use() if in_use is None else in_use
-            return key in self.store.changed or key in in_use
-
-        return is_needed
+        in_use = cache(self._in_use)  # at the first call, which is when the blobs are removed
+        return lambda key: key in self.store.changed or key in in_use()

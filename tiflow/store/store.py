@@ -2,10 +2,12 @@
 
 import asyncio
 import errno
+import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import filterfalse
 from typing import TypeVar
 
 import structlog
@@ -46,6 +48,7 @@ class Store:
         self._files = files
         self._arrivals: dict[Key, _Arrival] = {}
         self._checked: dict[Key, int] = {}  #: the stamps of files whose content is known to be right
+        self._hashing = threading.Lock()
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="tiflow-blobs")
         #: by project. It orders the changes of files, and is held until their thread is done
         self._locks: dict[str, asyncio.Lock] = {}
@@ -74,19 +77,23 @@ class Store:
         """Return those of the blobs that are not here. A file is read completely at its first use after a start, and
         after anything has changed it."""
         keys = list(dict.fromkeys(keys))
-        if present := [(key, self._checked.get(key)) for key in keys if key in self.blobs]:
-            stamps = await self._run(lambda: [self._check(key, stamp) for key, stamp in present])
-            for (key, before), stamp in zip(present, stamps, strict=True):
-                if key in self.blobs and self._checked.get(key) == before:  # else it was replaced meanwhile
-                    self._checked[key] = stamp
-                    if not stamp:
-                        log.warning("blob_damaged", throttle="blob_damaged", path=self._files.path(key))
-                        await self.remove([key], lambda key: self._checked.get(key) != 0)
+        if present := [key for key in keys if key in self.blobs]:
+            for key in await self._run(lambda: list(filterfalse(self._check, present))):
+                if key in self.blobs:
+                    log.warning("blob_damaged", throttle="blob_damaged", path=self._files.path(key))
+                    await self.remove([key], self._checked.__contains__)  # it may have been replaced meanwhile
         return [key for key in keys if key not in self.blobs]
 
-    def _check(self, key: Key, checked: int | None) -> int:
-        stamp = self._files.stamp(key)
-        return stamp if stamp == checked or self._files.is_intact(key) else 0
+    def _check(self, key: Key) -> bool:
+        if self._files.stamp(key) == self._checked.get(key):
+            return True
+        with self._hashing:  # many tasks may need the same file
+            if (stamp := self._files.stamp(key)) != self._checked.get(key):
+                self._checked.pop(key, None)
+                if not self._files.is_intact(key):
+                    return False
+                self._checked[key] = stamp
+        return True
 
     def distrust(self, key: Key) -> None:
         self._checked.pop(key, None)

@@ -1,7 +1,7 @@
 """What the leader knows about blobs: where they are, and who needs them. No I/O; times are arguments.
 
-A blob is *needed* while a lease of a client, a schedule, or a job in the state refers to it. When its job is
-archived, it is *spare* for a while, so that the job can be retried, and is removed early if room is needed. Other
+A blob is *needed* while a lease of a client, a schedule, or an unfinished job refers to it. When its job has
+ended, it is *spare* for a while, so that the job can be retried, and is removed early if room is needed. Other
 blobs are garbage.
 """
 
@@ -92,8 +92,8 @@ class Catalog:
         if used_bytes + more_bytes > quota_bytes:
             raise ResourceExhausted(
                 f"project {project} may keep {show_size(quota_bytes)} of data in the cluster; it has "
-                f"{show_size(used_bytes)}, and this needs {show_size(more_bytes)} more; delete jobs or handles "
-                "that have data, or raise data.quota of the masters"
+                f"{show_size(used_bytes)}, and this needs {show_size(more_bytes)} more; delete handles, wait for "
+                "jobs to end, or raise data.quota of the masters"
             )
 
     # ---- what is needed
@@ -184,8 +184,8 @@ class Catalog:
                 self.remove_copy(holder, key)
         return keys
 
-    def _worth(self, key: Key) -> tuple[bool, int]:
-        return self.entries[key].is_needed, self.entries[key].spare_until_ms
+    def _worth(self, key: Key) -> tuple[bool, float]:
+        return self.entries[key].is_needed, self.entries[key].touched_s
 
     def take_times(self, holder: str) -> list[tuple[Key, int]]:
         """See `Orders.keep_until_ms`."""

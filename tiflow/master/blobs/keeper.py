@@ -12,17 +12,18 @@ from typing import TYPE_CHECKING
 import structlog
 
 from tiflow.config.master import DataConfig
-from tiflow.errors import NoSpace, NotFound, TiflowError
+from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.slices import in_slices
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
+from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.model import GroupSpec
 from tiflow.store.holder import machine
-from tiflow.values import is_loopback
+from tiflow.values import is_loopback, show_size
 
 if TYPE_CHECKING:
     from tiflow.master.leader import Leader
@@ -33,6 +34,8 @@ LINGER_S = 1.0  #: a blob is not removed sooner after its last use: a submission
 REPORTS_PER_S = 100  #: of all holders together, if nothing changes
 SILENT_S = 5.0  #: the copies of a holder do not count when its report is this late
 FORGET_S = 60.0
+STOCK_MAX = 1_000_000  #: blobs of one holder
+START_S = 2.0  #: in which executors find a new leader
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
 REPAIRS_MAX = 4  #: requests to copy that are under way; more would take the network from tasks
 
@@ -56,6 +59,7 @@ class Keeper:
         self._leader, self._state, self._config = leader, state, config
         self._channels, self._ticket = channels, ticket
         self._machine = machine()
+        self._began_s = monotonic()
         #: until then, clients may have leases that this leader does not know
         self._settled_s = monotonic() + config.lease_ms / 1e3
         self._jobs: dict[int, Collection[Key]] = {}  #: the blobs of the jobs in the state, except pools, by uid
@@ -72,7 +76,10 @@ class Keeper:
         try:
             while True:
                 began_s = monotonic()
-                await self.sweep()
+                try:
+                    await self.sweep()
+                except Exception:  # scheduling must go on
+                    log.exception("blobs_not_swept", throttle="blobs_not_swept")
                 await asyncio.sleep(max(SWEEP_S, min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S)))
         finally:
             for call in self._calls:
@@ -83,6 +90,15 @@ class Keeper:
     @property
     def _interval_s(self) -> float:
         return max(1.0, len(self.catalog.stocks) / REPORTS_PER_S)
+
+    @property
+    def knows_holders(self) -> bool:
+        """Whether all holders that are running have had the time to report to this leader."""
+        return monotonic() > self._began_s + self._interval_s + START_S
+
+    @property
+    def awaits_executors(self) -> bool:
+        return not self.knows_holders and len(self._leader.sessions) < min(2, len(self._state().names))
 
     def places(self) -> Places:
         state, stocks, sessions = self._state(), self.catalog.stocks, self._leader.sessions
@@ -122,7 +138,7 @@ class Keeper:
         if stock is None or stock.series != report.series:
             return Orders(is_known=False)
         stock.seen_s, stock.is_leaving = now_s, report.is_leaving
-        for key, spare_until_ms in report.added:
+        for key, spare_until_ms in report.added if len(stock.keys) < STOCK_MAX else ():
             catalog.add_copy(holder, key, spare_until_ms, now_s)
         for key in report.removed:
             catalog.remove_copy(holder, key)
@@ -217,6 +233,16 @@ class Keeper:
         if keys := set(_keys(project, groups)):
             self._jobs[uid] = keys
 
+    def check_stored(self, job: Job) -> None:
+        """Raise FailedPrecondition if a job cannot run again because its data is gone."""
+        entries, keys = self.catalog.entries, set(_keys(job.spec.project, job.spec.groups))
+        if self.knows_holders and (gone := [key for key in keys if not (key in entries and entries[key].holders)]):
+            raise FailedPrecondition(
+                f"{show_size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no longer in "
+                "the cluster: they were removed for room or after data.keep, or their machines are down; submit the "
+                "job again"
+            )
+
     def note_deletion(self, uid: int) -> None:
         self._jobs.pop(uid, None)
         if self.catalog.entries:
@@ -236,7 +262,7 @@ class Keeper:
 
     async def _sweep(self, began_s: float) -> None:
         catalog, now_ms = self.catalog, self._leader.wall_ms()
-        used, scheduled = await self._find_used(now_ms)
+        used, ended, scheduled = await self._find_used(now_ms)
         deleted, self._deleted = self._deleted, set()
         places, unsafe, spare = self.places(), [], []
         async for key in in_slices(list(catalog.entries)):
@@ -249,35 +275,31 @@ class Keeper:
                     unsafe.append(key)
             elif entry.touched_s < began_s:  # else a job that is newer than `used` may refer to it
                 catalog.set_unneeded(key, entry)
-                if entry.spare_until_ms > now_ms and entry.holders:
-                    spare.append((entry.spare_until_ms, key))
+                if (key in ended or entry.spare_until_ms > now_ms) and entry.holders:
+                    spare.append((now_ms + self._config.keep_ms if key in ended else entry.spare_until_ms, key))
                 elif began_s > max(self._settled_s, entry.touched_s + LINGER_S) and key not in self._copying:
                     catalog.discard(key, entry)
         if began_s > self._settled_s:
             await self._limit_spare(spare)
-        if unsafe and len(self._calls) < REPAIRS_MAX:
+        if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
             with suppress(TiflowError):  # the failures of the holders were logged
                 self.replicate(self.places(), unsafe[: REPAIRS_MAX * BLOBS_PER_REQUEST])
 
-    async def _find_used(self, now_ms: int) -> tuple[set[Key], set[Key]]:
-        """Return the blobs of the jobs, and those of the schedules."""
-        state, used = self._state(), set[Key]()
+    async def _find_used(self, now_ms: int) -> tuple[set[Key], set[Key], set[Key]]:
+        """Return the blobs of unfinished jobs, of ended jobs and ended groups of pools, and of schedules."""
+        state, used, ended = self._state(), set[Key](), set[Key]()
         jobs, schedules = list(state.jobs.values()), list(state.schedules.values())
         for uid in [uid for uid in self._jobs if uid not in state.job_ids]:
             self.catalog.archive(uid, self._jobs.pop(uid), now_ms + self._config.keep_ms)
         async for job in in_slices(jobs):
-            if job.spec.open:  # its groups change
-                added = (
-                    (group.spec for group in state.groups_of(job) if group.spec) if job.uid in state.job_ids else ()
-                )
-                used.update(_keys(job.spec.project, (*job.spec.groups, *added)))
-            elif job.uid in self._jobs:
-                used.update(self._jobs[job.uid])
-            else:
-                used.update(_keys(job.spec.project, job.spec.groups))
-            if job.uid in state.job_ids and (job.spec.open or job.uid not in self._jobs):
-                self.note_job(job.uid, job.spec.project, job.spec.groups)
-        return used, {key for one in schedules for key in _keys(one.spec.project, one.spec.groups)}
+            project, is_there = job.spec.project, job.uid in state.job_ids
+            if is_there and (job.spec.framework or job.uid not in self._jobs):  # only those can be updated
+                self.note_job(job.uid, project, job.spec.groups)
+            (ended if job.ended_at_ms else used).update(self._jobs.get(job.uid, ()))
+            for group in state.groups_of(job) if job.spec.open and is_there else ():
+                if group.spec is not None and group.spec.attachments:
+                    (ended if group.ended else used).update(_keys(project, (group.spec,)))
+        return used, ended, {key for one in schedules for key in _keys(one.spec.project, one.spec.groups)}
 
     async def _limit_spare(self, spare: list[tuple[int, Key]]) -> None:
         """Discard the oldest spare blobs of projects that exceed their quota with them."""

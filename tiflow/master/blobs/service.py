@@ -21,9 +21,11 @@ from tiflow.master.blobs.keeper import Keeper
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
+from tiflow.sched.model import group_spec
 from tiflow.security.principal import EXECUTOR, Caller
-from tiflow.spec.blobs import PART_BYTES, Kept, Key, Orders, Part, Route, Sources
+from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.selectors import matches
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -32,7 +34,7 @@ FORMAT = 5  #: from this format on, specs can have attachments
 WAIT_S_MAX = 0.7  #: for copies, in one request; a client tries another master after 2 s
 EXPECT_S_MAX = 1.0
 SOURCES_MAX = 3
-LARGE_BYTES = 32 * PART_BYTES
+LARGE_BYTES = 32 << 20
 #: Executors that fetch a large blob at the same time, for each copy. The others wait, and then have more sources, so
 #: that the blob spreads as a tree. One that has not finished after READER_S no longer counts.
 READERS_PER_COPY, READER_S = 2, 30.0
@@ -82,6 +84,9 @@ class BlobService:
                 return kept(is_safe=True)
             if monotonic() >= until_s:
                 break
+            if keeper.awaits_executors:  # else the masters would get both copies
+                await keeper.wait(WAIT_S_MAX / 10)
+                continue
             try:
                 keeper.replicate(places, unsafe)
                 if missing and not keeper.is_copying(missing[0]):
@@ -162,7 +167,12 @@ class BlobService:
                 holders, is_busy = [], True
             found.append(tuple(routes.setdefault(holder, len(routes)) for holder in holders[:SOURCES_MAX]))
         ticket = partial(self._ticket, project=request.project, caller=caller)
-        return Sources(tuple(keeper.route(holder, ticket) for holder in routes), tuple(found), is_busy)
+        return Sources(
+            tuple(keeper.route(holder, ticket) for holder in routes),
+            tuple(found),
+            is_busy,
+            self._can_run_elsewhere(request),
+        )
 
     def _admit(self, key: Key, reader: str, holders: Sequence[str]) -> bool:
         since_s = monotonic() - READER_S
@@ -172,6 +182,16 @@ class BlobService:
         if is_admitted := len(others) < READERS_PER_COPY * len(holders):
             readers[reader] = monotonic()
         return is_admitted
+
+    def _can_run_elsewhere(self, request: api.FindBlobs) -> bool:
+        state, entries = self._reader.state, self._keeper.catalog.entries
+        job, group = state.job_of(request.job_uid), state.groups.get((request.job_uid, request.group))
+        if job is None or group is None:
+            return False
+        holders = self._keeper.places().all.keys() - {request.holder, *self._masters}
+        for key in (Key(request.project, blob) for blob in request.blobs):
+            holders &= entries[key].holders if key in entries else set()
+        return any(matches(group_spec(job, group).selectors, state.executors[uid].labels) for uid in holders)
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
         keeper, principal = self._keeper, caller.principal
