@@ -78,8 +78,10 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
     client = cluster.client()
     client._blobs._routes._is_direct = lambda route, project: False  # as if only the masters could be reached
     handle = client.put(DATA)
-    script = f"import os, tiflow; handle = tiflow.Client({cluster.master_addrs!r}).put(bytes(9_000_000)); os._exit(0)"
-    subprocess.run([sys.executable, "-c", script], env=cluster.client_environment(), check=True, timeout=LONG_S)
+    script = "import os, tiflow; handle = tiflow.Client().put(bytes(9_000_000)); os._exit(0)"
+    subprocess.run(
+        [sys.executable, "-c", script], env=os.environ | cluster.client_environment(), check=True, timeout=LONG_S
+    )
     assert stores.holders(cluster, 9_000_000)
 
     cluster.restart(cluster.wait_leader())

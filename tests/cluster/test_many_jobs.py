@@ -3,18 +3,20 @@
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from hashlib import sha256
 from itertools import islice
 from typing import Any
 from uuid import uuid4
 
 from msgspec.structs import replace
 
-from tests.cluster.harness import SLOWDOWN
+from tests.cluster.harness import SLOWDOWN, eventually
 from tests.cluster.many_jobs import COPIES, ROWS
 from tests.hostile import probe
 from tiflow.rpc import api
+from tiflow.spec.blobs import Part
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Selector
+from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Selector
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
 PATCH = """
@@ -25,6 +27,7 @@ from tests.hostile import probe; probe.install("step", 0.001)
 NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
 NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
+NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]
@@ -59,7 +62,7 @@ def test_each_request_takes_short_steps(new_cluster):
 
     for round in range(3):  # noqa: B007  `measured` uses it
         assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)
-        for requests in (read, change_jobs, use_pool, use_long_running_job, use_schedule, manage):
+        for requests in (read, change_jobs, use_pool, use_long_running_job, use_schedule, use_blobs, manage):
             requests(ask)
         measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
         best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
@@ -144,6 +147,18 @@ def use_schedule(ask: Ask) -> None:
         ask(kind("s"))
     ask(api.CancelJob(run))
     ask(api.DeleteJob(run))
+
+
+def use_blobs(ask: Ask) -> None:
+    data = token()[0].encode()
+    blob = Blob(sha256(data).hexdigest(), len(data))
+    keep = api.KeepBlobs(token()[0], "default", (blob,))
+    holder = eventually(lambda: ask(keep).target).holder
+    ask(api.WriteBlobs(holder, "default", (Part(blob, 0, data),)))
+    eventually(lambda: ask(keep).is_safe)
+    ask(api.FindBlobs("default", (blob,)))
+    ask(api.ReadBlobs(holder, "default", (blob,)))
+    ask(api.RenewLeases(end=(keep.lease,)))
 
 
 def manage(ask: Ask) -> None:

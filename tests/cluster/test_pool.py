@@ -123,8 +123,7 @@ def test_results_and_arguments_may_be_large(pool: PoolExecutor):
 
     assert [len(value) for value in pool.map(pooled.blob, sizes)] == sizes
     assert list(pool.map(len, [bytes(1_500_000)] * 4)) == [1_500_000] * 4
-    with pytest.raises(InvalidArgument, match=r"arguments must have at most .* bytes, got .*; pass file names"):
-        pool.submit(len, bytes(5_000_000)).result(LONG_S)
+    assert pool.submit(len, bytes(5_000_000)).result(LONG_S) == 5_000_000
 
 
 def test_an_argument_or_result_that_cannot_be_pickled_fails_only_its_own_call(pool: PoolExecutor):

@@ -159,6 +159,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     spec = JobSpec(job.id, (GROUP,), project="red")
     objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.Holder(job.id)}
     bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
+    bodies = {name: body for name, body in bodies.items() if not name.endswith("Blobs")}  # see test_blob_rights
     mixed = (  # one field names an object of the caller, and the other one does not
         api.WatchJob(own.id, job.uid, uncommitted=True),
         api.RerunLost(own.id, job.uid, 0, 0),
@@ -224,7 +225,7 @@ def test_a_project_cannot_fill_the_masters(callers: Callers):
     before = callers.admin.cluster_status().archived
     greedy.run_command(["true"], id="archived", selectors=["never"]).cancel()
     eventually(lambda: callers.admin.cluster_status().archived > before)
-    greedy.run_command(["true"], items=["x" * 1_000] * 3_000, selectors=["never"])
+    greedy.run_command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
 
     with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
         greedy.run_command(["true"])

@@ -12,12 +12,12 @@ from tiflow.client import public
 ROOT = Path(__file__).parents[2]
 NAMES = """
     Alert AlreadyExists Attempt AuditCheck AuditLine BrokenPool Client ClusterEvent ClusterInfo ClusterOverview
-    Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding GroupProgress HoldInfo
-    Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobStory
-    Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown PermissionDenied PlacedTask
-    PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected ResourceExhausted Result
-    RetryPolicy RunInfo ScheduleInfo SecretInfo TaskAttempts TaskFailed TaskFile TaskInfo TaskOptions TaskStep
-    TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable __version__ load_job
+    Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding GroupProgress Handle
+    HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList JobOptions JobSpec
+    JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown PermissionDenied
+    PlacedTask PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected ResourceExhausted
+    Result RetryPolicy RunInfo ScheduleInfo SecretInfo TaskAttempts TaskFailed TaskFile TaskInfo TaskOptions
+    TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable __version__ load_job
 """
 PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.testing"}
 

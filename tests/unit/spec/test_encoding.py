@@ -163,12 +163,6 @@ def test_a_value_has_a_complete_and_small_json_copy_or_none(value: object, reaso
     assert as_json(data)[0] == "pickle-only"
 
 
-def test_an_item_has_no_json_copy():
-    item = ("x" * 1_000,) * 10
-
-    assert len(calls.encode(item, calls.dumps)) < 1_100 < len(calls.encode(item))
-
-
 def test_json_lines_do_not_hide_a_missing_value_or_nan(capsys: pytest.CaptureFixture[str]):
     file = io.BytesIO()
     results = [Result("g", 0, [math.inf, None], "", 1, "succeeded"), Result("g", 1, None, "no copy", 1, "failed")]

@@ -1,0 +1,137 @@
+"""A holder with real files, and the leader's catalog, when messages are repeated, late or lost."""
+
+import asyncio
+from hashlib import sha256
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tiflow.config.master import DataConfig
+from tiflow.errors import NoSpace, Unavailable
+from tiflow.master.blobs.catalog import Entry
+from tiflow.master.blobs.copies import Place, Places
+from tiflow.master.blobs.keeper import Keeper
+from tiflow.rpc import api
+from tiflow.spec.blobs import Key, Orders, Part
+from tiflow.spec.model import Blob
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import Holder
+from tiflow.store.store import Store
+
+
+def key_of(data: bytes) -> Key:
+    return Key("p", Blob(sha256(data).hexdigest(), len(data)))
+
+
+class World:
+    """One master, which is its own holder. `on_reply` runs between the leader's decision and its arrival."""
+
+    def __init__(self, directory: Path) -> None:
+        self.files = BlobFiles(str(directory / "blobs"), 0)
+        self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
+        self.keeper = Keeper(Mock(sessions={}), Mock(), DataConfig(), ["m:1"], Mock(), Mock())
+        self.keeper._settled_s = 0
+        self.on_reply = asyncio.Event()
+        self.on_reply.set()
+        self.has_ordered = asyncio.Event()
+        self.loses_reply = False
+
+    async def _report(self, report: api.ReportBlobs) -> Orders:
+        orders = self.keeper.take_report(report)
+        if orders.remove:
+            self.has_ordered.set()
+            await self.on_reply.wait()
+            if self.loses_reply:
+                raise Unavailable("lost")
+        return orders
+
+    async def put(self, data: bytes) -> Key:
+        key = key_of(data)
+        await self.holder.expect_blobs(api.ExpectBlobs("m:1", "p", (key.blob,)))
+        await self.holder.write_blobs(api.WriteBlobs("m:1", "p", (Part(key.blob, 0, data),)))
+        await self.holder._report()
+        return key
+
+    def discard(self, key: Key) -> None:
+        self.keeper.catalog.discard(key, self.keeper.catalog.entries[key])
+
+    def has(self, key: Key) -> tuple[bool, bool]:
+        """Return whether the file exists, and whether the leader thinks so."""
+        return Path(self.files.path(key)).exists(), bool(self.keeper.catalog.entries[key].holders)
+
+
+async def test_a_late_order_does_not_remove_a_blob_that_was_promised_again(tmp_path: Path):
+    world = World(tmp_path)
+    wanted, garbage = await world.put(b"wanted"), await world.put(b"garbage")
+    for key in (wanted, garbage):
+        world.discard(key)
+    world.on_reply.clear()
+    reporting = asyncio.create_task(world.holder._report())
+    await world.has_ordered.wait()
+
+    assert await world.holder.expect("p", [wanted.blob]) == []
+    world.on_reply.set()
+    await reporting
+    await world.holder._report()
+
+    assert (world.has(wanted), world.has(garbage)) == ((True, True), (False, False))
+
+
+async def test_after_a_lost_order_the_leader_learns_of_the_blob_again(tmp_path: Path):
+    world = World(tmp_path)
+    world.discard(key := await world.put(b"data"))
+    world.loses_reply = True
+    with pytest.raises(Unavailable):
+        await world.holder._report()
+    await world.holder._report()
+
+    assert world.has(key) == (True, True)
+
+
+async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Path):
+    world = World(tmp_path)
+    world.files.room_bytes = lambda: 25 - sum(key.blob.size_bytes for key in world.holder.store.blobs)
+    needed, spare = await world.put(b"n" * 10), await world.put(b"s" * 10)
+    world.keeper.catalog.lease("lease", "p", [needed], 1e9, 0)
+    world.keeper.catalog.archive(7, [spare], 1 << 50)
+
+    await world.put(b"x" * 10)
+    assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
+    with pytest.raises(NoSpace, match="master m has no room for 20 bytes: its disk lacks 5 bytes"):
+        await world.put(b"y" * 20)
+
+
+@settings(max_examples=50, deadline=None)
+@given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=12))
+def test_parts_may_overlap_and_come_in_any_order(tmp_path_factory: pytest.TempPathFactory, parts):
+    data = bytes(range(30))
+
+    async def write() -> None:
+        files = BlobFiles(str(tmp_path_factory.mktemp("store") / "blobs"), 0)
+        store, key = Store("s", files), key_of(data)
+        await store.expect("p", [key.blob])
+        await asyncio.gather(*(store.write("p", [Part(key.blob, at, data[at : at + size])]) for at, size in parts))
+        if key not in store.blobs:
+            assert not files.stamp(key)
+            await store.write("p", [Part(key.blob, store.offset(key), data[store.offset(key) :])])
+        assert files.read(key, 0, 30) == data
+        assert files.open() == {key: 0}
+
+    asyncio.run(write())
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), min_size=1, max_size=6), st.booleans())
+def test_few_copies_make_a_blob_survive_the_loss_of_any_machine(holders: list[tuple[str, bool]], is_scheduled: bool):
+    found = {str(at): Place(str(at), *holder, at) for at, holder in enumerate([("a", True), *holders])}
+    places, entry = Places(found, set(found)), Entry(0, is_scheduled=is_scheduled)
+    while not places.is_safe(entry):
+        entry.holders.add(places.candidates(entry)[0].holder)
+
+    copies = [found[holder] for holder in entry.holders]
+    assert len(copies) == 2
+    assert len({one.machine for one in copies}) == min(2, len({one.machine for one in found.values()}))
+    if not is_scheduled and len({one.machine for one in found.values() if not one.is_master}) > 1:
+        assert not any(one.is_master for one in copies)
