@@ -112,12 +112,16 @@ from tiflow.sched.snapshot import Head
 from tiflow.sched.unarchive import unarchive_commands
 from tiflow.spec.model import (
     After,
+    Attachment,
+    Blob,
     Call,
     Command,
+    Files,
     Framework,
     GroupSpec,
     JobSpec,
     Limits,
+    OutputsOf,
     PlacementPolicy,
     Python,
     RetryPolicy,
@@ -565,6 +569,15 @@ class Recorder:
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
         group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
         self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
+        sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)
+        first = replace(group, secrets={}, outputs=("*",), attachments=(pack,), files=replace(sent, stdin="text"))
+        files = Files("/p", "/p", ("{item}",), (OutputsOf("main", True),), stdin_file="a", is_sent=True, start="b")
+        groups = (
+            first,
+            replace(first, name="data", files=replace(sent, stdin_data=b"data")),
+            replace(first, name="later", files=files, after=(After("main"),)),
+        )
+        self.propose(SubmitJob(JobSpec("sent", groups), "sent", self.machine.state.now_ms))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

@@ -4,7 +4,7 @@ import re
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ import tiflow
 from tests.cluster.harness import Cluster, eventually
 from tests.hostile.test_rights import ALLOWED, PATHS, Callers, is_refused
 from tests.principals import named
+from tiflow.errors import PermissionDenied
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.callers import UPLOADS_MAX
@@ -24,6 +25,7 @@ from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.rpc.tls import Tls, open_channel
 from tiflow.security.principal import UNVERIFIED, Principal
 from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
+from tiflow.spec.job_file import parse_job
 
 METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
 READING = {"Identify", "FetchResult", "FetchStored", "ListFiles", "Logs", "Output"}
@@ -108,6 +110,24 @@ def test_an_executor_cannot_be_another_one(callers: Callers):
             assert next(SessionsStub(channel).Session(iter(messages), timeout=60)).refused.code == "PERMISSION_DENIED"
 
     assert [(task.state, task.attempt) for task in admin.tasks(job.id)] == [("running", 1)]
+    job.cancel()
+
+
+def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers):
+    groups = [{"name": name, "argv": ["true"], "outputs": ["*"]} for name in ("a", "b")]
+    groups.append({"name": "c", "argv": ["sleep", "600"], "after": ["a", "b"], "inputs": [{"group": "a"}]})
+    job = callers.admin.submit(parse_job({"group": groups}, "job", None))
+    eventually(lambda: job.info().succeeded == 2 and job.info().running == 1)
+
+    def finds(executor: str, uid: int, group: str) -> bool:
+        masters = callers.client(callers.certificate(named(executor)))._masters
+        for placement in range(1, 100):
+            with suppress(PermissionDenied):
+                return bool(masters.call(api.FindOutputs(uid, group, placement)).tasks)
+        return False
+
+    assert finds("e1", job.uid, "a")
+    assert not any((finds("e9", job.uid, "a"), finds("e1", job.uid, "b"), finds("e1", job.uid + 1, "a")))
     job.cancel()
 
 

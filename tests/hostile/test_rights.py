@@ -39,7 +39,7 @@ ALLOWED = {
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
     "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
-    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|FindMember|IssueCertificate"
+    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
@@ -176,7 +176,7 @@ def test_no_method_reaches_an_object_of_another_project(callers: Callers, archiv
     codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
     assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
     codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
-    for_executors = {"StartWorkers", "StopWorkers", "FindMember"}
+    for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
     assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
 
 

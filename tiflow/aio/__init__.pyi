@@ -119,6 +119,7 @@ class Client:
         env: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
+        stdin: str | bytes | os.PathLike[str] | None = None,
         **options: Unpack[TaskOptions],
     ) -> JobHandle:
         """Run a program `count` times, or once for each item."""

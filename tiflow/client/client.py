@@ -401,6 +401,7 @@ class Client(JobMethods):
         env: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
+        stdin: str | bytes | os.PathLike[str] | None = None,
         **options: Unpack[TaskOptions],
     ) -> JobHandle:
         """Run a program `count` times, or once for each item.
@@ -420,6 +421,8 @@ class Client(JobMethods):
                 empty directory.
             result: With "stdout", the result of a task is its output: a string, or bytes if it is not UTF-8. Default:
                 tasks have no result.
+            stdin: What each task reads: text, bytes, or the `pathlib.Path` of a file on this machine. `{index}` and
+                `{item}` are replaced in text and in the path. Default: nothing.
             options: See `TaskOptions`.
 
         Returns:
@@ -443,6 +446,8 @@ class Client(JobMethods):
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
         work = job_file.command(argv, env or {}, os.fspath(cwd), result, submission.current_directory())
         submission.check_imported()
+        if stdin is not None:
+            given["stdin"] = stdin
         return self._run_tasks(work, given, self._upload_for(given), count=tasks, items=blocks)
 
     def _upload_for(self, options: dict[str, Any]) -> "Upload":

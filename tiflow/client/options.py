@@ -14,6 +14,7 @@ from msgspec import Struct
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
+    Files,
     GroupSpec,
     JobSpec,
     Limits,
@@ -47,6 +48,12 @@ class CommonOptions(TypedDict, total=False):
     on_lost_result: str
     #: environment variables with secret values, such as ``{"DB_PASSWORD": "payroll/db"}``; see `Secrets`
     secrets: Mapping[str, str]
+    #: directory of the project, such as ``"."``. It is sent without what .gitignore lists, and tasks run in a copy of
+    #: it and import from there
+    working_dir: str | os.PathLike[str]
+    #: relative names or patterns of further files to send, such as ``["data/*.csv", "{item}"]``. Each task finds its
+    #: own under the same names
+    inputs: Sequence[str | os.PathLike[str]]
 
 
 class JobOptions(CommonOptions, total=False):
@@ -106,7 +113,7 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
 
 
 _hints = cache(get_type_hints)
-_CHECKED_LATER = ("path", "initializer", "initargs")  #: types that msgspec does not know
+_CHECKED_LATER = ("path", "initializer", "initargs", "working_dir", "inputs")  #: types that msgspec does not know
 
 
 def check_type(name: str, value: object, hint: Any) -> None:
@@ -151,8 +158,43 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
         grace_ms=milliseconds(options, "grace_s", 5),
         limits=options.get("limits", Limits()),
         secrets=dict(options.get("secrets", {})),
+        files=_files(options),
         **fields,
     )
+
+
+def _files(options: Mapping[str, Any]) -> Files | None:
+    if options.keys().isdisjoint(("working_dir", "inputs", "stdin")):
+        return None
+    working_dir, inputs, stdin = (
+        _text(options.get("working_dir", "")),
+        options.get("inputs", ()),
+        options.get("stdin"),
+    )
+    inputs = [_text(one) for one in inputs] if isinstance(inputs, list | tuple) else _text(inputs)
+    check_type("working_dir", working_dir, str)
+    check_type("inputs", inputs, list[str])
+    if not isinstance(stdin, str | bytes | os.PathLike | None):
+        raise InvalidArgument(f"stdin = {stdin!r:.80}: must be a string, bytes, or a pathlib.Path")
+    try:
+        base = os.getcwd()
+    except FileNotFoundError:
+        raise InvalidArgument(
+            "the current directory was removed, so no files can be sent; change to another"
+        ) from None
+    files = Files(
+        base,
+        working_dir and os.path.abspath(working_dir),
+        tuple(inputs),
+        stdin=stdin if isinstance(stdin, str) else "",
+        stdin_data=stdin if isinstance(stdin, bytes) else b"",
+        stdin_file=_text(stdin) if isinstance(stdin, os.PathLike) else "",
+    )
+    return None if files == Files(base) else files
+
+
+def _text(path: Any) -> Any:
+    return os.fspath(path) if isinstance(path, os.PathLike) else path
 
 
 def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:

@@ -194,7 +194,7 @@ class PoolJob:
         self._masters = masters
         assert isinstance(template.work, Call)
         self._template, self._work = template, template.work
-        self._own_modules = OwnModules(self._work.path)
+        self._own_modules = OwnModules(self._work.path, template.files.working_dir if template.files else "")
         check_job(spec)
         with submission_token() as token:
             job = masters.call(api.SubmitJob(spec, token, SystemClock().now_ms(), own_task()))

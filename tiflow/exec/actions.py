@@ -6,6 +6,7 @@ from msgspec import Raw, Struct
 
 from tiflow.exec.mask import Mask
 from tiflow.spec.model import GroupSpec
+from tiflow.spec.packs import Pack
 
 
 class Assignment(Struct, frozen=True):
@@ -26,6 +27,7 @@ class Assignment(Struct, frozen=True):
     project: str = ""
     is_ready: bool = True  #: whether the tasks can start; see `preparing`
     blob_dir: str = ""  #: directory in which tasks can read the blobs of `spec.attachments`, by their SHA-256
+    packs: tuple[Pack, ...] = ()  #: the files of the tasks; see `task_files`
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)
@@ -33,6 +35,12 @@ class Assignment(Struct, frozen=True):
     @property
     def group(self) -> str:
         return self.spec.name
+
+    @property
+    def start_in_copy(self) -> str | None:
+        """Where tasks start in their copy of the client's files; None: they have none."""
+        files = self.spec.files
+        return files.start if files is not None and files.has_directory else None
 
 
 class EndedAttempt(Struct, frozen=True):

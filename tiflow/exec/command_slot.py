@@ -116,6 +116,19 @@ class CommandSlot:
             self.child_fds.append(write_end)
             asyncio.get_running_loop().add_reader(read_end, self._copy, read_end)
 
+    @property
+    def start_dir(self) -> str:
+        """The part of its own directory in which the command starts."""
+        start = self.run.assignment.start_in_copy
+        return f"{self.work_dir}/{start}" if start else self.work_dir
+
+    def packs(self) -> tuple[list[str], int, str] | None:
+        """Return the arguments of `unpacking.unpack_for_command`; None: the command gets no files."""
+        task, index = self.run.assignment, self.run.start
+        if not task.packs:
+            return None
+        return [one.path for one in task.packs if not one.stop or one.start <= index < one.stop], index, self.work_dir
+
     def close_child_fds(self) -> None:
         """Close the descriptors that the guardian has received."""
         for fd in self.child_fds:

@@ -13,6 +13,7 @@ from msgspec import Raw, Struct, msgpack
 from tiflow.exec.mask import Mask
 from tiflow.spec.failures import CannotRun, describe_import, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
+from tiflow.spec.packs import Pack
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import importing, run
 
@@ -32,6 +33,7 @@ class Batch(Struct, array_like=True, frozen=True):
     stop: int
     attempt: int
     items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
+    packs: tuple[Pack, ...] = ()  #: as in Assignment
     variables: dict[str, str] = {}  #: environment variables
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     blob_dir: str = ""  #: see `Assignment`
@@ -79,9 +81,10 @@ class Functions:
 
     def _set_path(self, path: tuple[str, ...]) -> None:
         """Put the job's directories on sys.path. All tasks of a worker process have the same `path`."""
+        self._path = path
+        path = tuple(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
         own = list(takewhile(lambda part: part not in sys.path, path))
         sys.path[:0] = path
-        self._path = path
         for name in _shadowed(own):
             del sys.modules[name]
 

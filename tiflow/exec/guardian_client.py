@@ -124,6 +124,7 @@ class GuardianClient:
         *,
         grace_ms: int = 0,
         timeout_ms: int = 0,
+        packs: tuple[list[str], int, str] | None = None,
     ) -> None:
         """Start a command or a member.
 
@@ -131,7 +132,8 @@ class GuardianClient:
         for a member its socket to this process. `task`: placement and index, if the exit code alone is the outcome of
         the task, which the guardian can then report after a crash of this process. `secrets`: further variables,
         which the guardian passes on unread, because its memory becomes that of later worker processes.
-        `grace_ms`: time for the rest of its process group after it has exited, within `timeout_ms`."""
+        `grace_ms`: time for the rest of its process group after it has exited, within `timeout_ms`.
+        `packs`: the arguments of `unpacking.unpack_for_command`."""
         message: Message = {
             "op": "command",
             "token": token,
@@ -144,6 +146,8 @@ class GuardianClient:
             "grace_ms": grace_ms,
             "timeout_ms": timeout_ms,
         }
+        if packs is not None:
+            message["packs"] = packs
         if task is not None:
             message["task"] = task
         if not secrets:

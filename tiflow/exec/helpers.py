@@ -11,7 +11,7 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec import outputs
-from tiflow.exec.trees import open_regular
+from tiflow.exec.trees import open_regular, remove_tree
 from tiflow.spec.model import SPEC_BYTES_MAX
 from tiflow.spec.sources import read_items
 
@@ -23,7 +23,14 @@ def _read_items(pattern: str, file: str) -> list[str]:
     return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
 
 
-_FUNCTIONS: dict[str, Callable[..., list[str]]] = {"collect": outputs.collect, "read_items": _read_items}
+def _collect(directory: str, patterns: list[str], kept: str, start: str | None) -> list[str]:
+    lines = outputs.collect(directory, patterns, kept, start)
+    if start is not None:  # here, because the agent could not remove the copies as fast as all its slots make them
+        remove_tree(directory)
+    return lines
+
+
+_FUNCTIONS: dict[str, Callable[..., list[str]]] = {"collect": _collect, "read_items": _read_items}
 
 
 def run(function: str, arguments: list[Any], fd: int) -> None:

@@ -13,6 +13,7 @@
     work/<box>.batch                                     see `salvage`
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/blobs/…                                       see `store.files`
+    public/outputs/…                                     see `task_files`
     public/store-dir                                     link whose text names the directory in the shared store
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`

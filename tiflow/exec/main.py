@@ -189,6 +189,7 @@ async def _serve(
     from tiflow.exec.members import Members
     from tiflow.exec.runner import Runner, now
     from tiflow.exec.session import Identity, Session
+    from tiflow.exec.task_files import TaskFiles
     from tiflow.framework import types
     from tiflow.rpc import expiry
     from tiflow.rpc.callers import Connections
@@ -214,7 +215,8 @@ async def _serve(
     reserve_bytes = config.retention.disk_reserve_bytes
     blobs = Blobs(uid, config.name, data_dir, reserve_bytes, members.masters, channels, agent.assignments)
     await blobs.store.open()
-    steps: list[Step] = [blobs.prepare]
+    task_files = TaskFiles(data_dir, reserve_bytes, members.masters, channels, agent.has)
+    steps: list[Step] = [blobs.prepare, task_files.prepare]
     runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
@@ -274,7 +276,7 @@ async def _serve(
                 Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
             )
         background = [asyncio.create_task(monitor.run()), asyncio.create_task(bounds.run())]
-        background += map(asyncio.create_task, (expiry.warn(tls), blobs.holder.run()))
+        background += map(asyncio.create_task, (expiry.warn(tls), blobs.holder.run(), task_files.run()))
         if enrollment is not None:
             renewing = enrollment.renew(lambda: members.masters.addresses, lambda: session.is_open)
             background.append(asyncio.create_task(renewing))

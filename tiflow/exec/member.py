@@ -69,7 +69,7 @@ class _Process:
         running = asyncio.create_task(self._agent.run())
         running.add_done_callback(self._on_disconnect)
         begin = await self._begun
-        sys.path[:0] = begin.about.path
+        sys.path[:0] = map(os.path.abspath, begin.about.path)
         outcome = await self._run_member(begin)
         self._agent.tell(_end_message(begin, outcome))
         self._has_ended = True

@@ -6,7 +6,7 @@ Standard library only: worker processes import this.
 import os
 import shutil
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import pairwise
@@ -14,6 +14,8 @@ from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout
 from tiflow.exec.trees import make_writable, open_regular
+from tiflow.exec.unpacking import is_unchanged
+from tiflow.spec.packs import BYTECODE_DIR
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
 BYTES_MAX = 100 << 30  #: total size of these files
@@ -21,11 +23,16 @@ DEPTH_MAX = 100  #: levels of directories; functions of the standard library rec
 NAMED_MAX = 5  #: file names in a log line
 
 
-def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
+def collect(
+    directory: str, patterns: Sequence[str], kept: str, start: str | None = None, spared: Container[str] = ()
+) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
 
     The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
+
+    `start`: if the directory has files that the client has sent, where the task started in it. Patterns are relative
+    to this, and unchanged files are skipped. `spared`: files that the caller does not remove.
 
     Return lines for the task's log. Raises OSError if a file cannot be moved.
     """
@@ -35,12 +42,17 @@ def collect(directory: str, patterns: Sequence[str], kept: str) -> list[str]:
     files = size = left_size = 0
     left: list[str] = []
     beyond: list[str] = []
-    for name in _files(directory):
-        path = f"{directory}/{name}"
+    for whole in _files(directory):
+        path = f"{directory}/{whole}"
         status = os.lstat(path)
-        if not (stat.S_ISREG(status.st_mode) and any(_matches(name, pattern) for pattern in split)):
-            left.append(name)
-            left_size += status.st_size
+        if start is not None and (is_unchanged(whole, status) or BYTECODE_DIR in whole.split("/")):
+            continue
+        name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
+        is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
+        if not (is_inside and any(_matches(name, pattern) for pattern in split)):
+            if whole not in spared:
+                left.append(name)
+                left_size += status.st_size
         elif files == FILES_MAX or size + status.st_size > BYTES_MAX:
             beyond.append(name)
         else:
@@ -115,7 +127,7 @@ def _files(directory: str) -> Iterator[str]:
         directories.sort()
         links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
         for name in sorted(names + links):
-            yield os.path.relpath(f"{parent}/{name}", directory)
+            yield f"{parent}/{name}"[len(directory) :].lstrip("/")
 
 
 def _split(pattern: str) -> tuple[str, ...]:

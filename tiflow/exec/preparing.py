@@ -24,7 +24,7 @@ class BetterElsewhere(Exception):
 
 
 def needs_preparation(spec: GroupSpec) -> bool:
-    return bool(spec.attachments)
+    return bool(spec.attachments or spec.files)
 
 
 class Preparer:

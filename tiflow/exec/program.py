@@ -14,7 +14,7 @@ import signal
 from collections.abc import Callable
 from typing import Never
 
-from tiflow.exec import MEMBER_FD_VARIABLE, procs
+from tiflow.exec import MEMBER_FD_VARIABLE, procs, unpacking
 from tiflow.exec.guardian_protocol import Message
 
 #: the machine or this process lacks resources temporarily
@@ -61,6 +61,8 @@ def become(
             enter_box()
         except OSError as error:
             raise CannotStart(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
+        if order.get("packs"):
+            _unpack(*order["packs"])
         if cwd:
             _enter(cwd, order["directory"])
         procs.limit_open_files(usual_files)
@@ -75,6 +77,13 @@ def become(
         raise CannotStart(reason, final=error.errno not in TRANSIENT) from None
     except ValueError as error:
         raise CannotStart(f"program {program!r} could not be started: {error}") from None
+
+
+def _unpack(paths: list[str], task: int, directory: str) -> None:
+    try:
+        unpacking.unpack_for_command(paths, task, directory)
+    except OSError as error:
+        raise CannotStart(f"the files of this task cannot be unpacked: {error}", final=False) from None
 
 
 def _enter(cwd: str, directory: str) -> None:

@@ -302,7 +302,9 @@ class Runner:
         if run.start in assignment.traceparents:
             env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
         # an item may be a relative path
-        cwd = os.path.join(assignment.spec.directory or command.work_dir, cwd) if cwd else ""
+        cwd = os.path.join(assignment.spec.directory or command.start_dir, cwd) if cwd else ""
+        if cwd and assignment.start_in_copy is not None and argv[0].startswith("./"):
+            argv[0] = f"{command.start_dir}/{argv[0]}"
         # the exit code is the whole outcome, unless there is a result or an output to store
         only_exit_code = isinstance(assignment.spec.work, Command) and not (
             assignment.spec.work.result or assignment.spec.outputs
@@ -313,7 +315,7 @@ class Runner:
             command.box,
             argv,
             env,
-            cwd or command.work_dir,
+            cwd or command.start_dir,
             "" if cwd else assignment.spec.directory,
             assignment.spec.limits,
             command.child_fds,
@@ -321,6 +323,7 @@ class Runner:
             assignment.secrets,
             grace_ms=assignment.spec.grace_ms if isinstance(assignment.spec.work, Command) else 0,
             timeout_ms=assignment.spec.timeout_ms,
+            packs=command.packs(),
         )
         command.close_child_fds()
 
@@ -554,7 +557,9 @@ class Runner:
             async with limit:
                 if limit.when() is None:
                     self._collecting[run.slot] = limit
-                lines = await self._guardian.run_helper(box, "collect", box.work_dir, task.spec.outputs, kept)
+                lines = await self._guardian.run_helper(
+                    box, "collect", box.work_dir, task.spec.outputs, kept, task.start_in_copy
+                )
         except (OSError, InvalidArgument) as error:
             if task.spec.outputs:  # else only a line of the log is missing
                 reason = "that takes too long" if limit.expired() else error

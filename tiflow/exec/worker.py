@@ -25,6 +25,7 @@ from tiflow.exec import functions, layout, outputs, procs, unfinished
 from tiflow.exec.functions import Batch, Functions
 from tiflow.exec.procs import boot_ns
 from tiflow.exec.results import Keeper, ResultTooLarge
+from tiflow.exec.sent_directory import SentDirectory
 from tiflow.exec.streams import Streams
 from tiflow.exec.worker_resources import Meter, WorkDirectory, apply_limits, resident_bytes
 from tiflow.spec.failures import CannotRun, cut, describe, traceback_of
@@ -177,7 +178,8 @@ _EXAMPLE = _encode(Batch(1, 1, GroupSpec(name="main", work=Python(function="a:b"
 class Worker:
     def __init__(self, fd: int, memory: mmap.mmap, settings: Settings) -> None:
         self._settings = settings
-        self._work_dir: WorkDirectory | None = None  #: created for the first batch
+        self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
+        self._sent: SentDirectory | None = None  #: the same, if the job has sent files
         self._meter = Meter()
         self._tasks = 0
         self._rss_before = 0  #: resident memory after the first batch, in bytes
@@ -250,7 +252,7 @@ class Worker:
             except OSError as error:
                 result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
             if has_files:
-                result = self._collect_files(work_dir, batch, index, result)
+                result = self._collect_files(batch, index, result)
                 if is_intact:
                     work_dir.clear()
             if notify or index == last:  # the usage of short tasks is measured together
@@ -284,14 +286,16 @@ class Worker:
         self._rss_before = self._rss_before or rss
         return rss - self._rss_before > self._settings.growth_bytes_max
 
-    def _start_batch(self, batch: Batch) -> WorkDirectory:
+    def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
         self._number = batch.number
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
             self._words[STARTED_NS] = boot_ns()
             self._words[POSITION] = batch.number << 32 | batch.start
-            self._work_dir = WorkDirectory(self._settings.work_dir, batch.spec.directory)
+            if batch.spec.files is not None:
+                self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
+            self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
             if batch.spec.limits != _UNLIMITED or self._settings.lent:
                 apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
             self._files.watch()
@@ -300,11 +304,12 @@ class Worker:
             _set_variable(name.encode(), value.encode())
         return self._work_dir
 
-    def _collect_files(self, work_dir: WorkDirectory, batch: Batch, index: int, end: End) -> End:
+    def _collect_files(self, batch: Batch, index: int, end: End) -> End:
         """Store the output files of a task."""
         kept = layout.new_files(self._settings.box, index, batch.attempt)
+        start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
         try:
-            for line in outputs.collect(work_dir.path, batch.spec.outputs, kept):
+            for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
             return self._fail(end, f"the executor cannot store the files of this task: {error}")
@@ -350,9 +355,13 @@ class Worker:
     def _run_task(self, batch: Batch, index: int) -> End:
         started_ns = time.monotonic_ns()
         try:
+            if self._sent is not None:
+                self._sent.begin(batch, index)
             function, arguments = self._functions.find(batch, index)
             if self._fd < 0:  # a child that an import or an initializer has forked
                 exit_process()
+            if self._sent is not None:
+                self._sent.spare_imports()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:

@@ -42,8 +42,8 @@ FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: sea
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
 IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
 
-#: job uid, sys.path, limits, directory, secrets: only tasks with the same key share a worker process
-Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str]]
+#: job uid, sys.path, limits, directory, secrets, files: only tasks with the same key share a worker process
+Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
 
 KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
 _encode = msgpack.Encoder().encode
@@ -137,6 +137,7 @@ class WorkerProcess:
                 run.stop,
                 assignment.attempt,
                 run.items,
+                assignment.packs,
                 variables | self.box.variables | assignment.secrets,
                 assignment.traceparents,
                 assignment.blob_dir,
@@ -522,4 +523,6 @@ class Workers:
 def _key(assignment: Assignment) -> Key:
     work = assignment.spec.work
     assert type(work) is Python or type(work) is Call
-    return assignment.job_uid, work.path, assignment.spec.limits, assignment.spec.directory, assignment.secrets
+    spec = assignment.spec
+    files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
+    return assignment.job_uid, work.path, spec.limits, spec.directory, assignment.secrets, files

@@ -241,7 +241,8 @@ def assignment(
     job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
     spec = group_spec(job, group)
     if job.spec.framework:
-        spec = replace(spec, secrets=secret_sources(job, group))
+        master = job.spec.groups[0]  # workers have its files
+        spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
     if spec.attachments:
         needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
         spec = replace(spec, attachments=needed)

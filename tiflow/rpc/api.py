@@ -713,6 +713,24 @@ class FindMember(Request[tuple[str, bytes]], frozen=True):
     index: Count
 
 
+class FoundOutputs(Struct, frozen=True):
+    """Where the output files of a group are. With a revision that the caller knows, the other fields are empty."""
+
+    revision: int
+    tasks: tuple[tuple[int, int, int, str], ...] = ()  #: start, stop, attempt and executor of those that succeeded
+    executors: dict[str, tuple[str, str, bytes]] = {}  #: by uid: name, address ("" if it is gone), and a ticket
+
+
+class FindOutputs(Request[FoundOutputs], frozen=True):
+    """Find the output files of a group, which the tasks of a placement have as inputs."""
+
+    reads = True
+    uid: Count
+    group: Text
+    placement: Count
+    known_revision: Count = 0
+
+
 # ---- secrets of jobs
 
 

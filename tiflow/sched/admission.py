@@ -77,7 +77,16 @@ def admit(state: State, command: _Command) -> _Command:
     if check is None or getattr(command, "spec_bytes", False):
         return command
     admitted: _Command = check(state, command)
+    if type(command) is not FireSchedule and (spec := spec_to_check(state, command)) is not None:
+        _check_sent(spec.groups if isinstance(spec, JobSpec) else (spec,))
     return admitted
+
+
+def _check_sent(groups: tuple[GroupSpec, ...]) -> None:
+    for group in groups:
+        has_pack = any(one.role == "pack" for one in group.attachments)
+        if group.files is not None and not (group.files.is_sent and (has_pack or not group.files.base)):
+            raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
 
 
 def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | None:

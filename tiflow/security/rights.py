@@ -87,6 +87,7 @@ RIGHTS: Final = {
     "StartWorkers": _WORKERS,
     "StopWorkers": _WORKERS,
     "FindMember": Right(also=(EXECUTOR,), uid="holder.uid"),
+    "FindOutputs": Right(also=(EXECUTOR,), uid="uid"),  # only for a placement on it that has them as inputs
     "PutCheckpoint": _CHECKPOINTS,
     "GetCheckpoint": _CHECKPOINTS,
     "DeleteCheckpoint": _CHECKPOINTS,

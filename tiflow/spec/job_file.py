@@ -8,6 +8,8 @@
     final-errors = ["KeyError"]                  # not retried; for commands: final-exit-codes = [2]
     selectors = ["zone=eu"]                      # also "disk!=hdd", "zone in eu|us", "node~e[0-9]+", "gpu"
     outputs = ["*.csv", "plots/**"]              # files of each task to keep with the job: `tiflow job files`
+    working-dir = "."                            # send this directory; each task runs in a copy of it
+    inputs = ["data/*.csv", "{item}"]            # further files to send; for commands also stdin or stdin-file
     timeout = "1m"                               # run time limit per attempt; grace = "5s" from SIGTERM to SIGKILL
 
     job-timeout = "1h"                           # the job fails if it has not ended by then,
@@ -43,8 +45,9 @@ command is its result.
 
 A job with several groups has the keys above the first empty line in [[group]] tables, with [group.resources],
 [group.placement], [group.secrets] and [group.limits]. A [placement] above them applies to groups without one. Each
-group has a name, and may wait for others: after = ["a", {group = "b", on = "completion"}]. With on-lost-result =
-"fail" above the groups, the job fails if a result is lost with its executor; the default "rerun" computes it again.
+group has a name, and may wait for others: after = ["a", {group = "b", on = "completion"}], and get their
+output files: inputs = [{group = "a"}]. With on-lost-result = "fail" above the groups, the job fails if a result is
+lost with its executor; the default "rerun" computes it again.
 
 Any other type is a job type of `tiflow.framework`. Its file has a [config] instead of function, argv and items. Keys
 such as attempts, selectors and resources apply to the job master. There are more job files in examples/.
@@ -77,10 +80,12 @@ from tiflow.spec.model import (
     STDLIB,
     After,
     Command,
+    Files,
     Framework,
     GroupSpec,
     JobSpec,
     Limits,
+    OutputsOf,
     PlacementPolicy,
     Python,
     RetryPolicy,
@@ -106,6 +111,13 @@ class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     group: str
     on: str = "success"
+
+
+class InputFile(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True):
+    """A table in `inputs`, which may also contain patterns."""
+
+    group: str
+    same_index: bool = False
 
 
 class LimitsFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -148,6 +160,10 @@ class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     after: tuple[str | AfterFile, ...] = ()
     limits: LimitsFile = LimitsFile()
     outputs: tuple[str, ...] | None = None  #: patterns of files to keep; not None: each task has its own directory
+    working_dir: str = ""
+    inputs: tuple[str | InputFile, ...] = ()
+    stdin: str = ""
+    stdin_file: str = ""
 
 
 class JobFile(GroupFile, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -240,6 +256,10 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
 
 
 def _check_absolute(file: GroupFile, path: str) -> None:
+    sent = {"working-dir": file.working_dir, "stdin": file.stdin, "stdin-file": file.stdin_file}
+    for key, value in (*sent.items(), *(("inputs", isinstance(one, str)) for one in file.inputs)):
+        if value:
+            raise InvalidArgument(f"{path}: {key}: needs a client that sends the files; use `tiflow job submit`")
     names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
     names += [("path", entry) for entry in file.path or ()] + [("argv", one) for one in file.argv[:1] if "/" in one]
     for key, name in names:
@@ -268,7 +288,19 @@ def _group(file: GroupFile, at: str, directory: Path | None, placement: Placemen
         **_items(file, at, directory),
         directory=str(directory or "") if file.outputs is None else "",
         outputs=file.outputs or (),
+        files=_files(file, directory),
     )
+
+
+def _files(file: GroupFile, directory: Path | None) -> Files | None:
+    if not (file.working_dir or file.inputs or file.stdin or file.stdin_file):
+        return None
+    earlier = tuple(OutputsOf(one.group, one.same_index) for one in file.inputs if isinstance(one, InputFile))
+    if directory is None:
+        return Files("", outputs_of=earlier, is_sent=True)
+    working_dir = file.working_dir and os.path.normpath(directory / file.working_dir)
+    patterns = tuple(one for one in file.inputs if isinstance(one, str))
+    return Files(str(directory), working_dir, patterns, earlier, stdin=file.stdin, stdin_file=file.stdin_file)
 
 
 def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile | None) -> GroupSpec:
@@ -314,7 +346,8 @@ def _job_master(file: JobFile, at: str, directory: Path | None) -> GroupSpec:
     )
     path = _import_path(file.path or (), directory)
     group = _group_spec(file, at, master_work(file.type, file.config, path, at=at), file.placement)
-    return msgspec.structs.replace(group, name=MASTER_GROUP, selectors=(*group.selectors, advertised(file.type)))
+    selectors = (*group.selectors, advertised(file.type))
+    return msgspec.structs.replace(group, name=MASTER_GROUP, selectors=selectors, files=_files(file, directory))
 
 
 def _limits(file: LimitsFile, at: str) -> Limits:

@@ -45,6 +45,9 @@ CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
 LABELS_MAX = 64  #: labels per job
 OUTPUTS_MAX = 100
+INPUTS_MAX = 10_000  #: patterns per group
+TASK_FILES_MAX = 100_000  #: inputs of one task; also the tasks of a group whose outputs are inputs
+SOURCE_FILES_MAX = 1_000_000  #: output files of such a group on one executor
 SECRETS_MAX = 32  #: per group
 SECRET_BYTES_MAX = 32 << 10
 SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
@@ -243,14 +246,45 @@ class Attachment(Record, frozen=True, array_like=True):
     """A blob that tasks of a group need. Their executor fetches it before they start."""
 
     blob: Blob
-    #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop)
-    role: Annotated[str, OneOf(("value", "items"))] = "value"
+    #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop);
+    #: pack: files for the tasks (`tiflow.spec.packs`); file: a large file that a pack names
+    role: Annotated[str, OneOf(("value", "items", "pack", "file"))] = "value"
     start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0  #: 0: all tasks need it
 
     def is_for(self, start: int, stop: int) -> bool:
         """Whether one of the tasks [start, stop) needs the blob."""
         return not self.stop or (self.start < stop and start < self.stop)
+
+
+class OutputsOf(Record, frozen=True):
+    """The output files of the successful tasks of an earlier group, as inputs with the names GROUP/INDEX/NAME."""
+
+    group: Id
+    same_index: bool = False  #: whether each task gets only the files of the task with its index
+
+
+class Files(Record, frozen=True):
+    """Files of the client that tasks get. The client sends them as attachments when it submits the job.
+
+    `{item}` and `{index}` are replaced in `inputs`, `stdin` and `stdin_file`.
+    """
+
+    base: str  #: absolute path to which `inputs` and `stdin_file` are relative; "": the job has no client machine
+    working_dir: str = ""  #: absolute path of the project's directory
+    inputs: Annotated[tuple[str, ...], Length(0, INPUTS_MAX)] = ()  #: patterns of further files
+    outputs_of: Annotated[tuple[OutputsOf, ...], Length(0, GROUPS_PER_JOB_MAX)] = ()
+    stdin: str = ""
+    stdin_data: bytes = b""
+    stdin_file: str = ""
+    #: whether the attachments have the files. Then relative paths in `GroupSpec.work` are relative to `start`
+    is_sent: bool = False
+    start: str = ""  #: where tasks start in their copy; "": at its top
+
+    @property
+    def has_directory(self) -> bool:
+        """Whether each task runs in a copy of these files."""
+        return bool(self.working_dir or self.inputs or self.outputs_of)
 
 
 class GroupSpec(Record, frozen=True):
@@ -282,6 +316,7 @@ class GroupSpec(Record, frozen=True):
     #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
     secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
+    files: Annotated[Files | None, Since(5)] = None  #: files of the client that tasks get
 
     @property
     def has_pages(self) -> bool:

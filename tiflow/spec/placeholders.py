@@ -27,6 +27,11 @@ def fill(template: str, item: str, index: int) -> str:
     return _PLACEHOLDER.sub(lambda match: item if match[1] == "item" else str(index), template)
 
 
+def has_any(template: str) -> bool:
+    """Whether a text depends on the task."""
+    return bool(_PLACEHOLDER.search(template))
+
+
 def count_items(template: str) -> int:
     """Return how often `fill` inserts the item."""
     return _PLACEHOLDER.findall(template).count("item")

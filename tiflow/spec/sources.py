@@ -14,13 +14,20 @@ from time import monotonic
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec import placeholders
 from tiflow.spec.items import items_count, items_encode
-from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, GroupSpec, JobSpec
+from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
 from tiflow.spec.validate import check_not_after
+
+CHARS_MAX = 512 << 20  #: of the items that a client reads
 
 
 def read_items(
-    pattern: str, file: str, limit_s: float = math.inf, opener: Callable[[str, int], int] | None = None
+    pattern: str,
+    file: str,
+    limit_s: float = math.inf,
+    opener: Callable[[str, int], int] | None = None,
+    chars_max: int = SPEC_BYTES_MAX,
 ) -> list[str]:
     """Return the sorted names of the files that match `pattern` or, if that is "", the non-blank lines of `file`.
 
@@ -31,7 +38,7 @@ def read_items(
         for name in _matches(pattern, limit_s):
             names.add(name)
             chars += len(name)
-            _check_size(chars, f"items-glob = {pattern}")
+            _check_size(chars, chars_max, f"items-glob = {pattern}")
             if re.search("[\ud800-\udfff]", name):
                 raise InvalidArgument(
                     f"items-glob = {pattern}: the name {os.fsencode(name)!r} is not UTF-8; rename the file, or use "
@@ -40,14 +47,14 @@ def read_items(
         return sorted(names)
     try:
         with open(file, encoding="utf-8-sig", opener=opener) as source:
-            text = source.read(SPEC_BYTES_MAX + 1)
+            text = source.read(chars_max + 1)
     except OSError as error:
         raise InvalidArgument(
             f"items-file = {file}: cannot be read ({error.strerror}); name an existing file"
         ) from None
     except UnicodeDecodeError:
         raise InvalidArgument(f"items-file = {file}: is not UTF-8 text") from None
-    _check_size(len(text), f"items-file = {file}")
+    _check_size(len(text), chars_max, f"items-file = {file}")
     return lines(text)
 
 
@@ -77,11 +84,11 @@ def _matches(pattern: str, limit_s: float) -> Iterator[str]:
             yield from (directory + name for name in glob.iglob(part, root_dir=directory or None))
 
 
-def _check_size(chars: int, key: str) -> None:
+def _check_size(chars: int, chars_max: int, key: str) -> None:
     """Raise InvalidArgument if the items are too large for a job: a pattern may match all files of a disk."""
-    if chars > SPEC_BYTES_MAX:
+    if chars > chars_max:
         raise InvalidArgument(
-            f"{key}: must have at most {SPEC_BYTES_MAX} characters; use directories as items, or split the list"
+            f"{key}: must have at most {chars_max} characters; use directories as items, or split the list"
         )
 
 
@@ -97,5 +104,17 @@ def with_items(spec: JobSpec) -> JobSpec:
 
 def _with_items(group: GroupSpec) -> GroupSpec:
     check_not_after(group)
-    items = items_encode(read_items(group.items_glob, group.items_file))
+    names = read_items(group.items_glob, group.items_file, chars_max=CHARS_MAX)
+    items = items_encode(_as_sent(names, group.files) if group.items_glob and group.files else names)
     return replace(group, count=items_count(items), items=items, items_glob="", items_file="")
+
+
+def _as_sent(paths: list[str], files: Files) -> list[str]:
+    """Return the relative names under which tasks find their copies of files. Other paths stay absolute."""
+    if not files.has_directory:
+        return paths
+    base, top = os.path.join(files.base, ""), os.path.join(files.working_dir or files.base, "")
+    if any(map(placeholders.count_items, files.inputs)):
+        top = base
+    start = base if base.startswith(top) else top
+    return [os.path.relpath(one, start) if os.path.normpath(one).startswith(top) else one for one in paths]

@@ -9,7 +9,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import Framework, JobSpec
 
 #: keys of the job file, apart from [config] and the retry policy, that only take effect when a process starts
-_UPDATABLE = ("path", "timeout", "grace", "limits")
+_UPDATABLE = ("path", "timeout", "grace", "limits", "files", "attachments")
 
 
 def master_of(spec: JobSpec) -> Framework:

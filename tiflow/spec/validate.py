@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.model import (
@@ -18,6 +19,7 @@ from tiflow.spec.model import (
     RESOURCES_MAX,
     SPEC_BYTES_MAX,
     STDLIB,
+    TASK_FILES_MAX,
     TASKS_PER_JOB_MAX,
     Call,
     Command,
@@ -105,6 +107,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
         check_selector(selector, f"{at}selectors")
     check_resources(group.resources, f"{at}resources")
     _check_outputs(group, at)
+    if group.files is not None:
+        check_files(group, at)
     if group.secrets:
         check_secrets(group.secrets, getattr(group.work, "env", {}), f"{at}secrets")
     _check_final(group, f"{at}retry.")
@@ -218,6 +222,32 @@ def _check_outputs(group: GroupSpec, at: str) -> None:
             )
 
 
+def check_files(group: GroupSpec, at: str = "") -> None:
+    """Raise InvalidField unless the work of a group can have its `files`."""
+    files, work = group.files, group.work
+    assert files is not None
+    check_fields(files, at)
+    for key, path in (("base", files.base or "/" * files.is_sent), ("working_dir", files.working_dir or "/")):
+        if not path.startswith("/") or "\0" in path:
+            raise InvalidField(f"{at}{key}", "must be an absolute path", path)
+    if files.start and not packs.is_below(files.start):
+        raise InvalidField(f"{at}start", "must be a relative path below the task's directory", files.start)
+    for source in files.outputs_of:
+        check_fields(source, f"{at}inputs.")
+        if all(after.group != source.group for after in group.after):
+            raise InvalidField(f"{at}inputs", "must be a group in after; add it there", source.group)
+    stdins = sum(map(bool, (files.stdin, files.stdin_data, files.stdin_file)))
+    if stdins > 1:
+        raise InvalidField(f"{at}stdin", "conflicts with {other}; remove one of them", other="stdin_file")
+    if stdins and not isinstance(work, Command):
+        raise InvalidField(f"{at}stdin", "only commands have it; pass the data as an item, or in inputs")
+    if "\0" in files.stdin_file:
+        raise InvalidField(f"{at}stdin_file", "must be the name of a file", files.stdin_file)
+    for pattern in files.inputs if isinstance(work, Call | Framework) else ():
+        if placeholders.has_any(pattern):
+            raise InvalidField(f"{at}inputs", "pools and long-running jobs have no items; name the files", pattern)
+
+
 def _check_final(group: GroupSpec, at: str) -> None:
     codes, errors = group.retry.final_exit_codes, group.retry.final_errors
     if codes and not isinstance(group.work, Command):
@@ -261,6 +291,18 @@ def _check_framework(spec: JobSpec) -> None:
         raise InvalidField("open", "must be true for a framework job, and client_ttl_ms must be 0")
 
 
+def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:
+    for source in group.files.outputs_of if group.files else ():
+        earlier = groups[source.group]
+        if not earlier.outputs:
+            raise InvalidField(key, "this group keeps no files; set its outputs", source.group)
+        if earlier.count > TASK_FILES_MAX:
+            raise InvalidField(key, f"must have at most {TASK_FILES_MAX} tasks, got {earlier.count}", source.group)
+        if source.same_index and group.count > earlier.count and not earlier.items_from:
+            reason = f"has {earlier.count} tasks, but same-index needs {group.count}; use the same number"
+            raise InvalidField(key, reason, source.group)
+
+
 def _check_after(groups: Sequence[GroupSpec], places: Mapping[str, str]) -> None:
     """Check the dependencies between groups. `places` maps the name of a group to the prefix of its fields."""
     if not any(group.after for group in groups):
@@ -278,6 +320,8 @@ def _check_after(groups: Sequence[GroupSpec], places: Mapping[str, str]) -> None
                 raise InvalidField(key, "a group cannot wait for itself; remove it", after.group)
         if len(set(befores)) < len(befores):
             raise InvalidField(key, f"contains a group twice: {', '.join(befores)}")
+    for group in groups:
+        _check_sources(group, {one.name: one for one in groups}, f"{places[group.name]}inputs")
     total = sum(len(group.after) for group in groups)
     if total > AFTER_PER_JOB_MAX:
         raise InvalidField("after", f"must have at most {AFTER_PER_JOB_MAX} entries in total, got {total}")

@@ -8,10 +8,16 @@ from tiflow.spec.views import TaskInfo
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
-    """Items and attachments are always left out, because they may have megabytes."""
+    """Items and attachments are left out, because they may have megabytes. A job master keeps its attachments:
+    clients send its spec back to update or continue the job."""
     sees_input = principal.has_role(SUBMITTER)
     groups = (
-        replace(one, items=(), attachments=(), work=one.work if sees_input else _outline(one.work))
+        replace(
+            one,
+            items=(),
+            attachments=one.attachments if sees_input and spec.framework else (),
+            work=one.work if sees_input else _outline(one.work),
+        )
         for one in spec.groups
     )
     return replace(spec, groups=tuple(groups))

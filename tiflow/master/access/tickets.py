@@ -2,6 +2,7 @@
 
 from tiflow.framework.port import MASTER, name_of
 from tiflow.master.access.authentication import Authenticator
+from tiflow.master.outputs import find_outputs
 from tiflow.master.state_reader import StateReader
 from tiflow.master.task_list import list_tasks
 from tiflow.rpc import api
@@ -24,6 +25,10 @@ class TicketService:
 
     async def get_ticket(self, request: api.GetTicket, caller: Caller) -> bytes:
         return self._sign(request.executor, request.uid, caller)
+
+    async def find_outputs(self, request: api.FindOutputs, caller: Caller) -> api.FoundOutputs:
+        state = await self._reader.read()
+        return await find_outputs(state, request, lambda executor: self._sign(executor, request.uid, caller))
 
     async def find_member(self, request: api.FindMember, caller: Caller) -> tuple[str, bytes]:
         holder = request.holder

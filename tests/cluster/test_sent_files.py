@@ -1,0 +1,208 @@
+"""`working_dir`, `inputs` and `stdin`. All processes share a file system here, so the tests hide the originals."""
+
+import importlib
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+import tiflow
+from tests.cluster.harness import Cluster, eventually
+from tiflow.spec import packs
+from tiflow.spec.job_file import parse_job
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    return tmp_path / "project"
+
+
+def write(files: Mapping[str, str]) -> None:
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+        Path(name).chmod(0o755 if name.endswith(".sh") else 0o644)
+
+
+def outputs(client: tiflow.Client, job: tiflow.JobHandle) -> dict[tuple[int, str], bytes]:
+    return {(file.index, file.name): b"".join(client.read_file(file)) for file in client.files(job.id)}
+
+
+VANDAL = """
+import os, shutil
+from pathlib import Path
+
+os.mkdir("results")
+
+def run(index):
+    files = {str(path): path.read_text() for path in Path().rglob("*.txt")}
+    seen = [files, os.access("run.sh", os.X_OK), os.path.isdir("empty"), os.path.relpath(__file__)]
+    Path("results/out.txt").write_text(str(index))
+    match index % 6:
+        case 0: Path("data/a.txt").write_text("A")
+        case 1: shutil.rmtree("data"); os.symlink("/", "data")
+        case 2: os.rename("data/b.txt", "data/a.txt")
+        case 3: os.chmod("run.sh", 0o644); os.rmdir("empty")
+        case 4: os.chdir("data")
+    return seen
+"""
+
+
+def test_each_python_task_finds_the_project_as_it_was_sent(cluster: Cluster, project: Path):
+    write({"src/vandal/__init__.py": VANDAL, "data/a.txt": "a", "data/b.txt": "b", "run.sh": ""})
+    os.mkdir("empty")
+    client = cluster.client()
+
+    job = client.run_python("vandal:run", range(24), working_dir=".", outputs=["**/*.txt"])
+    shutil.rmtree(project)
+
+    sent = [{"data/a.txt": "a", "data/b.txt": "b"}, True, True, "src/vandal/__init__.py"]
+    assert [result.value for result in job.results()] == [sent] * 24
+    changed = {(index, "data/a.txt"): b"b" if index % 6 else b"A" for index in range(24) if index % 6 in (0, 2)}
+    assert outputs(client, job) == {(index, "results/out.txt"): b"%d" % index for index in range(24)} | changed
+
+
+def test_a_job_file_sends_its_script_and_the_file_of_each_task(cluster: Cluster, project: Path):
+    write({"lib/greeting": "hello", "jobs/data/1.csv": "one", "jobs/data/[2].csv": "two", ".gitignore": "data/"})
+    write({"jobs/run.sh": 'echo $(cat ../lib/greeting - "$1") data/*; echo x >> ../lib/greeting; cp "$1" out.csv'})
+    keys = {"argv": ["./run.sh", "{item}"], "working-dir": "..", "items-glob": "data/*.csv", "inputs": ["{item}"]}
+    keys |= {"stdin": "-{index}-", "result": "stdout", "outputs": ["**/*.csv"]}
+    write({"jobs/job.toml": "\n".join(f"{key} = {json.dumps(value)}" for key, value in keys.items())})
+    client = cluster.client()
+
+    job = client.submit(tiflow.load_job("jobs/job.toml"))
+    shutil.rmtree(project)
+
+    assert [one.value for one in job.results()] == ["hello-0-one data/1.csv\n", "hello-1-two data/[2].csv\n"]
+    assert outputs(client, job) == {(0, "out.csv"): b"one", (1, "out.csv"): b"two"}
+    assert f"files.working_dir: {project}" in " ".join(cluster.cli("job", "get", job.id, "--spec").stdout.split())
+
+
+def test_python_tasks_see_only_their_own_inputs(cluster: Cluster, project: Path):
+    names = [f"data/{number}" for number in range(600)]
+    write({name: name for name in names})
+
+    def read(name: object) -> list[str]:
+        return [Path("data", one).read_text() for one in os.listdir("data")]
+
+    values = cluster.client().map(read, [Path(names[0]), *names[1:]], inputs=["{item}"])
+    shutil.rmtree(project)
+
+    assert list(values) == [[name] for name in names]
+
+
+def test_a_task_cannot_change_a_large_file_for_others(cluster: Cluster, project: Path, monkeypatch):
+    monkeypatch.setattr(packs, "COPIED_BYTES_MAX", 1_000_000)
+    write({"large": "x" * 2_000_000})
+    argv = ["sh", "-c", "wc -c; wc -c < large; (echo > large) 2> /dev/null; true"]
+
+    job = cluster.client().run_command(argv, count=4, inputs=["large"], stdin=Path("large"), result="stdout")
+    shutil.rmtree(project)
+
+    assert [result.value for result in job.results()] == ["2000000\n2000000\n"] * 4
+
+
+def test_a_pool_keeps_the_code_of_its_start_and_warns_of_an_edit(
+    cluster: Cluster, project: Path, monkeypatch, caplog
+):
+    text = "import os\ndef version(): return {}, os.stat(__cached__).st_mtime_ns < os.stat(__cached__).st_ctime_ns\n"
+    write({"edited.py": text.format(1) + "#" * 40_000})
+    monkeypatch.syspath_prepend(project)
+    monkeypatch.setitem(sys.modules, "edited", importlib.import_module("edited"))
+    version = sys.modules["edited"].version
+
+    with cluster.client().executor(working_dir=".") as pool:
+        assert pool.submit(version).result() == (1, True)  # True: the worker has not compiled it
+        write({"edited.py": text.format(2)})
+        assert pool.submit(version).result() == (1, True)
+
+    assert "edited.py has changed" in caplog.text
+
+
+def test_a_schedule_keeps_the_code_of_its_last_update(cluster: Cluster, project: Path):
+    write({"job.toml": 'argv = ["./run.sh"]\nworking-dir = "."\nresult = "stdout"', "run.sh": "echo 1"})
+    client = cluster.client()
+
+    client.schedules.create("sent", tiflow.load_job("job.toml"), cron="0 0 1 1 *")
+    write({"run.sh": "echo 2"})
+    assert next(client.schedules.trigger("sent").results()).value == "1\n"
+    client.schedules.update("sent", spec=tiflow.load_job("job.toml"))
+    shutil.rmtree(project)
+    assert next(client.schedules.trigger("sent").results()).value == "2\n"
+
+
+def test_a_description_without_its_files_is_refused(cluster: Cluster, project: Path):
+    client = cluster.client()
+    job = client.run_command(["cat"], stdin="text", result="stdout")
+
+    with pytest.raises(tiflow.InvalidArgument, match="have not been sent"):
+        client.submit(replace(client.spec(job.id), id=""))
+    assert next(client.clone(job.id).results()).value == "text"
+
+
+PIPELINE = """
+[[group]]
+name = "extract"
+argv = ["sh", "-c", "echo {item} > raw; touch empty; test {item} != bad"]
+items = ["a", "b", "bad", "d"]
+attempts = 1
+outputs = ["*"]
+
+[[group]]
+name = "upper"
+argv = ["sh", "-c", "cat extract/*/raw | tr a-z A-Z > text"]
+count = 4
+after = [{group = "extract", on = "completion"}]
+inputs = [{group = "extract", same-index = true}]
+outputs = ["text"]
+
+[[group]]
+name = "join"
+function = "joining:join"
+working-dir = "."
+after = [{group = "extract", on = "completion"}, "upper"]
+inputs = [{group = "upper"}, {group = "extract"}]
+"""
+JOINING = """
+from pathlib import Path
+def join(_): return {str(path): path.read_text() for path in Path().glob("*/[0-9]/*") if path.name != "raw"}
+"""
+
+
+def test_groups_get_the_outputs_of_the_successful_tasks_of_earlier_ones(cluster: Cluster, project: Path):
+    write({"job.toml": PIPELINE, "joining.py": JOINING})
+
+    job = cluster.client().submit(tiflow.load_job("job.toml"))
+
+    (joined,) = (one for one in job.results(outcomes=True) if one.group == "join")
+    texts = {f"upper/{index}/text": text for index, text in enumerate(["A\n", "B\n", "", "D\n"])}
+    assert joined.value == texts | {f"extract/{index}/empty": "" for index in (0, 1, 3)}
+
+
+def test_a_task_does_not_start_if_outputs_are_lost(cluster: Cluster, project: Path):
+    groups = [{"name": "a", "argv": ["touch", "file"], "count": 2, "outputs": ["*"]}]
+    groups += [{"name": "wait", "argv": ["true"], "after": ["a"], "selectors": ["late"]}]
+    groups += [{"name": "b", "argv": ["true"], "after": ["a", "wait"], "inputs": [{"group": "a"}]}]
+    job = cluster.client().submit(parse_job({"group": groups}, "job", None))
+    eventually(lambda: job.info().succeeded == 2)
+
+    (lost,) = cluster.directory.glob(f"**/files/{job.uid}/a/1.1")
+    shutil.rmtree(lost)
+    cluster.add_executor("late", labels={"late": "yes"})
+
+    (ended,) = (one for one in job.results(outcomes=True) if one.group == "b")
+    assert re.search(r"output files of group a are incomplete: executor e. has lost those of task 1", ended.error)

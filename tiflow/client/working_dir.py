@@ -1,0 +1,138 @@
+"""Chooses the files of a project's directory that are sent as `working_dir`."""
+
+import logging
+import os
+import re
+import stat
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from pathspec import GitIgnoreSpec
+
+from tiflow.client.packing import Source, file_source
+from tiflow.errors import InvalidArgument
+from tiflow.security.files import config_dir
+from tiflow.spec import packs
+from tiflow.spec.field_errors import InvalidField
+from tiflow.values import show_size
+
+FILES_MAX = 10_000  #: each command copies them
+BYTES_MAX = 512 << 20
+_NAMED_MAX = 5
+_IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
+_NEVER = (".git", "local-key", packs.BYTECODE_DIR)
+_ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
+_DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
+_KEY_BYTES_MAX = 16 << 10
+_is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
+_REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
+
+#: the directories of ignore files, with a slash at the end, and their patterns; the innermost first
+Rules: TypeAlias = tuple[tuple[str, GitIgnoreSpec], ...]
+
+
+def list_files(root: str) -> list[Source]:
+    """Return the files, links and directories to send, in a fixed order. Raises InvalidArgument, OSError."""
+    if not os.path.isdir(root):
+        raise InvalidField("working_dir", "must be a directory on this machine", root)
+    if _is_one_of(root, _DATA_DIRS):
+        raise InvalidField("working_dir", "is a data directory of tiflow; keep the code in another one", root)
+    found: list[Source] = []
+    for source in _walk(root):
+        found.append(source)
+        if len(found) > FILES_MAX:
+            counts = Counter(one.name.partition("/")[0] for one in found).most_common(_NAMED_MAX)
+            most = ", ".join(f"{name} ({count})" for name, count in counts)
+            reason = f"must have at most {FILES_MAX} files and directories; the first of them are in {most}"
+            raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
+    if (total := sum(one.size_bytes for one in found)) > BYTES_MAX:
+        largest = sorted(found, key=lambda one: -one.size_bytes)[:_NAMED_MAX]
+        most = ", ".join(f"{one.name} ({show_size(one.size_bytes)})" for one in largest if one.size_bytes)
+        reason = f"must have at most {show_size(BYTES_MAX)}, got {show_size(total)}; the largest files are {most}"
+        raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
+    if keys := [one.name for one in found if _has_key(one)]:
+        logging.getLogger(__name__).warning(
+            "working_dir: private keys and tokens are not sent: %s; pass them as secrets, or list them in .gitignore",
+            ", ".join(keys[:_NAMED_MAX]),
+        )
+    return [one for one in found if one.name not in keys]
+
+
+def is_in_environment(path: str, root: str) -> bool:
+    """Whether a path is part of a virtual environment below `root`."""
+    parents = (str(one) for one in Path(path).parents if one.is_relative_to(root) and str(one) != root)
+    return any(_is_one_of(parent, _ENVIRONMENTS) for parent in parents)
+
+
+def _walk(root: str) -> Iterator[Source]:
+    pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
+    while pending:
+        directory, rules = pending.pop()
+        rules = _rules_in(directory) + rules
+        for found in sorted(os.scandir(directory), key=lambda one: one.name):
+            is_directory = found.is_dir(follow_symlinks=False)
+            if found.name in _NEVER or _is_ignored(found.path + "/" * is_directory, rules):
+                continue
+            if found.is_dir() and (found.path == settings or _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)):
+                continue
+            name, status = found.path[len(root) :].lstrip("/"), found.stat(follow_symlinks=False)
+            if is_directory:
+                pending.append((found.path, rules))
+                yield Source(packs.DIRECTORY, name)
+            elif stat.S_ISLNK(status.st_mode):
+                yield Source(packs.LINK, name, _link_target(found.path, root))
+            elif stat.S_ISREG(status.st_mode):
+                yield file_source(name, found.path, status)
+
+
+def _link_target(link: str, root: str) -> str:
+    """A link into the directory leads into the copy. Other absolute links name a place on the executors."""
+    written, target = os.readlink(link), os.path.realpath(link)
+    if Path(target).is_relative_to(root):
+        return os.path.relpath(target, os.path.dirname(link))
+    if os.path.isabs(written) or Path(os.path.normpath(Path(link).parent / written)).is_relative_to(root):
+        return written
+    raise InvalidArgument(
+        f"{link}: is a link to {written}, which is outside of the directory that is sent, {root}; send a directory "
+        "that contains both, or list the link in .tiflowignore and name it in inputs, which follow links"
+    )
+
+
+def _outer_rules(root: str) -> Rules:
+    """Return the rules that a repository has above `root`. Those that ignore `root` itself are left out."""
+    parents = [Path(root), *Path(root).parents]
+    top = next((at for at, one in enumerate(parents) if (one / ".git").exists()), None)
+    if top is None:
+        return ()
+    rules = [rule for parent in parents[1 : top + 1] for rule in _rules_in(str(parent))]
+    rules += _rules_in(str(parents[top]), (".git/info/exclude",))
+    return tuple(rule for rule in rules if not (top and _is_ignored(f"{root}/", (rule,))))
+
+
+def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> Rules:
+    patterns: list[Any] = []
+    for path in filter(os.path.isfile, (f"{directory}/{name}" for name in names)):
+        for line in Path(path).read_text("utf-8-sig", "surrogateescape").splitlines():
+            with suppress(ValueError, re.error):  # git skips invalid patterns, too
+                patterns += GitIgnoreSpec.from_lines([line]).patterns
+    return ((os.path.join(directory, ""), GitIgnoreSpec(patterns)),) if patterns else ()
+
+
+def _is_ignored(path: str, rules: Rules) -> bool:
+    for directory, spec in rules:
+        if (verdict := spec.check_file(path[len(directory) :]).include) is not None:
+            return verdict
+    return False
+
+
+def _is_one_of(directory: str, kinds: tuple[tuple[str, ...], ...]) -> bool:
+    return any(all(os.path.exists(f"{directory}/{name}") for name in names) for names in kinds)
+
+
+def _has_key(source: Source) -> bool:
+    if source.kind != packs.FILE or source.size_bytes > _KEY_BYTES_MAX:
+        return False
+    return bool(_is_key(source.read()))

@@ -1,0 +1,180 @@
+"""The step of `preparing` that lists the packs of an assignment, and fetches the outputs of earlier groups for it.
+
+These are kept in `public/outputs/<secret>/` while tasks need them. A start of the executor removes them all, so
+nothing incomplete is ever used.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from msgspec.structs import replace
+
+from tiflow.errors import NotFound, TiflowError, Unavailable
+from tiflow.exec import layout
+from tiflow.exec.actions import Assignment
+from tiflow.exec.boxes import REMOVER
+from tiflow.exec.earlier_outputs import EarlierGroup, Output
+from tiflow.exec.masters import Masters
+from tiflow.exec.trees import remove_tree
+from tiflow.rpc.channels import Channels
+from tiflow.spec import packs
+from tiflow.spec.failures import CannotRun
+from tiflow.spec.model import TASK_FILES_MAX, OutputsOf
+from tiflow.spec.packs import Entry, Pack
+from tiflow.values import show_size
+
+WAIT_S_MAX = 20.0  #: time without progress after which tasks fail: an executor may be restarting
+RETRY_S = 0.5
+SWEEP_S = 1.0
+IDLE_S_MAX = 30.0  #: time for which the files that all tasks of a group need wait for further tasks
+PARALLEL_FILES = 4
+
+
+@dataclass
+class _Download:
+    directory: str
+    task: "asyncio.Task[None] | None" = None
+    placements: set[int] = field(default_factory=set)
+    used_s: float = 0.0
+    missing_bytes: int = 0
+
+
+class TaskFiles:
+    """`has_placement` tells whether a placement has unfinished tasks. `run` must be active."""
+
+    def __init__(
+        self,
+        data_dir: str,
+        reserve_bytes: int,
+        masters: Masters,
+        channels: Channels,
+        has_placement: Callable[[int], bool],
+    ) -> None:
+        self._root, self._reserve_bytes = f"{layout.public_dir(data_dir)}/outputs", reserve_bytes
+        self._masters, self._channels, self._has_placement = masters, channels, has_placement
+        self._groups: dict[tuple[str, int, str], EarlierGroup] = {}  #: by id and uid of the job, and name
+        #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
+        self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
+        self._preparing = 0
+        remove_tree(self._root)
+
+    async def prepare(self, assignment: Assignment) -> Assignment:
+        """See `preparing.Step`. The attachments must have been fetched."""
+        if (files := assignment.spec.files) is None:
+            return assignment
+        sent = (one for one in assignment.spec.attachments if one.role == "pack")
+        found = [Pack(f"{assignment.blob_dir}/{one.blob.sha256}", one.start, one.stop) for one in sent]
+        self._preparing += 1
+        try:
+            found += [await self._outputs_of(source, assignment) for source in files.outputs_of]
+        finally:
+            self._preparing -= 1
+        return replace(assignment, packs=tuple(found))
+
+    async def run(self) -> None:
+        """Remove what is no longer needed, until canceled."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            for key, download in list(self._downloads.items()):
+                assert download.task is not None
+                download.placements = set(filter(self._has_placement, download.placements))
+                if download.placements:
+                    download.used_s = time.monotonic()
+                elif key[3] or not download.task.done() or time.monotonic() - download.used_s > IDLE_S_MAX:
+                    self._discard(key)
+            if not self._preparing:
+                used = {key[0] for key in self._downloads}
+                self._groups = {key: group for key, group in self._groups.items() if group in used}
+
+    def _discard(self, key: tuple[EarlierGroup, int, str, range | None]) -> None:
+        download, loop = self._downloads.pop(key), asyncio.get_running_loop()
+        assert download.task is not None
+        download.task.cancel()
+        download.task.add_done_callback(lambda _: loop.run_in_executor(REMOVER, remove_tree, download.directory))
+
+    async def _outputs_of(self, source: OutputsOf, assignment: Assignment) -> Pack:
+        key = assignment.job_id, assignment.job_uid, source.group
+        group = self._groups.setdefault(key, EarlierGroup(*key[1:], self._masters, self._channels))
+        what, until_s = f"the output files of group {source.group}", None
+        while True:
+            try:
+                return await self._try(group, assignment, same_index=source.same_index)
+            except NotFound as error:
+                raise CannotRun(f"{what} are incomplete: {error}; submit the job again") from None
+            except OSError as error:
+                raise OSError(f"{what} cannot be fetched: {error}") from None
+            except TiflowError as error:
+                if time.monotonic() > (until_s := until_s or time.monotonic() + WAIT_S_MAX):
+                    remedy = "retry the job when they are available, or submit it again"
+                    raise Unavailable(f"{what} cannot be fetched: {error}; {remedy}") from None
+            await asyncio.sleep(RETRY_S)
+
+    async def _try(self, group: EarlierGroup, assignment: Assignment, *, same_index: bool) -> Pack:
+        tasks = range(assignment.start, assignment.stop) if same_index else None
+        key = group, await group.refresh(assignment.placement), assignment.start_in_copy or "", tasks
+        if (download := self._downloads.get(key)) is None:
+            download = self._downloads[key] = _Download(f"{self._root}/{os.urandom(16).hex()}")
+            download.task = asyncio.create_task(self._fetch(download, group, key[2], tasks))
+        assert download.task is not None
+        download.placements.add(assignment.placement)
+        download.used_s = time.monotonic()
+        try:
+            await asyncio.shield(download.task)
+        except Exception:
+            if self._downloads.get(key) is download:
+                self._discard(key)
+            raise
+        return Pack(f"{download.directory}/pack", *((tasks.start, tasks.stop) if tasks else (0, 0)))
+
+    async def _fetch(self, download: _Download, group: EarlierGroup, start: str, tasks: range | None) -> None:
+        outputs = await group.outputs(tasks)
+        if tasks is None and len(outputs) > TASK_FILES_MAX:
+            raise CannotRun(
+                f"group {group.name} must have at most {TASK_FILES_MAX} output files to be an input, got "
+                f"{len(outputs)}; let its tasks write archives, or set same-index"
+            )
+        download.missing_bytes = sum(one.size_bytes for one in outputs)
+        directory = os.path.join(start, group.name)
+        await asyncio.to_thread(_write_pack, download.directory, directory, outputs, tasks)
+        waiting = ((number, one) for number, one in enumerate(outputs) if one.size_bytes)
+
+        async def fetch_some() -> None:
+            for number, output in waiting:
+                await self._check_room()
+                await group.download(output, f"{download.directory}/{number}")
+                download.missing_bytes -= output.size_bytes
+
+        fetching = [asyncio.create_task(fetch_some()) for _ in range(PARALLEL_FILES)]
+        try:
+            await asyncio.gather(*fetching)
+        finally:
+            for one in fetching:
+                one.cancel()
+            await asyncio.wait(fetching)
+
+    async def _check_room(self) -> None:
+        disk = await asyncio.to_thread(os.statvfs, self._root)
+        needed = sum(one.missing_bytes for one in self._downloads.values())
+        if (free := disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes) < needed:
+            raise OSError(f"this executor needs {show_size(needed)} of disk space, and has {show_size(max(free, 0))}")
+
+
+def _write_pack(directory: str, top: str, outputs: list[Output], tasks: range | None) -> None:
+    """Write the pack whose entries name the files by their positions. Tasks get them in the directory `top`."""
+    entries = [Entry(task, packs.DIRECTORY, top) for task in ((packs.ALL,) if tasks is None else tasks)]
+    for task, grouped in groupby(enumerate(outputs), lambda one: packs.ALL if tasks is None else one[1].task):
+        own = list(grouped)
+        large = packs.choose_large([output.size_bytes for _, output in own])
+        for at, (number, output) in enumerate(own):
+            kind, target = packs.LARGE if at in large else packs.FILE, str(number) if output.size_bytes else ""
+            entries.append(Entry(task, kind, f"{top}/{output.task}/{output.name}", 0, output.size_bytes, target))
+    for path in (os.path.dirname(directory), directory):
+        os.makedirs(path, exist_ok=True)
+        os.chmod(path, 0o711)
+    with open(f"{directory}/pack", "wb") as file:
+        file.write(packs.encode_index(entries))
+        os.fchmod(file.fileno(), 0o444)

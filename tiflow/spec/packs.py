@@ -1,0 +1,90 @@
+"""Packs: the blobs in which files of the client travel to tasks.
+
+    the content of the files | the entries, in JSON | the size of this JSON, in 8 bytes
+
+A pack has neither times nor owners, so the same files make the same blob. It is not compressed, because each process
+of a task copies its files from it. Large files are blobs of their own, which entries name.
+
+Standard library only: the guardian imports this.
+"""
+
+import io
+import json
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+ALL = -1  #: `Entry.task` of what all tasks get
+FILE, PROGRAM, DIRECTORY, LINK, STDIN = "file", "program", "directory", "link", "stdin"
+LARGE = "large"  #: a file to which tasks get a link
+KINDS = FILE, PROGRAM, DIRECTORY, LINK, STDIN, LARGE
+COPIED_BYTES_MAX = 32 << 20  #: size of the files that a task gets as copies, the smallest first
+SMALL_BYTES_MAX = 1 << 20  #: such files are always copied, because a job can have only a few thousand blobs
+BYTECODE_DIR = "__pycache__"
+_SIZE = struct.Struct(">Q")
+_INDEX_BYTES_MAX = 64 << 20
+
+
+class Entry(NamedTuple):
+    task: int
+    kind: str
+    name: str  #: relative to the directory of the task; "" for stdin
+    offset: int = 0
+    size_bytes: int = 0
+    target: str = ""  #: of a link; otherwise the name of a file beside the pack that has the content, or ""
+
+
+class Pack(NamedTuple):
+    """A pack on an executor, for the tasks [start, stop), or for all if `stop` is 0."""
+
+    path: str
+    start: int
+    stop: int
+
+
+def choose_large(sizes: Sequence[int]) -> set[int]:
+    """Return the positions of the files that are not copied, given the sizes of all."""
+    large, total = set(), 0
+    for at in sorted(range(len(sizes)), key=sizes.__getitem__):
+        total += sizes[at]
+        if total > COPIED_BYTES_MAX and sizes[at] > SMALL_BYTES_MAX:
+            large.add(at)
+    return large
+
+
+def encode_index(entries: Sequence[Entry]) -> bytes:
+    """Return the end of a pack."""
+    index = json.dumps(entries, separators=(",", ":")).encode()
+    return index + _SIZE.pack(len(index))
+
+
+def read_index(path: str) -> list[Entry]:
+    """Return the entries of a pack. Raises OSError, also if it is invalid."""
+    with open(path, "rb") as file:
+        end = file.seek(-_SIZE.size, io.SEEK_END)
+        (size,) = _SIZE.unpack(file.read(_SIZE.size))
+        file.seek(end - min(size, end, _INDEX_BYTES_MAX))
+        try:
+            entries = [Entry(*one) for one in json.loads(file.read(end - file.tell()))]
+        except (TypeError, ValueError, RecursionError):
+            raise OSError("the list of files is damaged") from None
+    for entry in entries:
+        if not _is_valid(entry):
+            raise OSError(f"the list of files has an invalid entry: {entry!r:.200}")
+    return entries
+
+
+def is_below(name: str) -> bool:
+    """Whether a name is a relative path in its shortest form that stays in its directory."""
+    return "\0" not in name and {"", ".", ".."}.isdisjoint(name.split("/"))
+
+
+def _is_valid(entry: Entry) -> bool:
+    return (
+        tuple(map(type, entry)) == (int, str, str, int, int, str)
+        and entry.kind in KINDS
+        and (entry.kind == STDIN or is_below(entry.name))
+        and 0 <= entry.offset <= entry.offset + entry.size_bytes < 1 << 62
+        and "\0" not in entry.target
+        and (entry.kind == LINK or "/" not in entry.target)
+    )
