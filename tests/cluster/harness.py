@@ -11,7 +11,6 @@ time. TIFLOW_TEST_SLOWDOWN=3 multiplies all time limits by 3.
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -35,6 +34,7 @@ from tests import forked, imports
 from tests.cluster.network import Network
 from tests.leftovers import remove_cgroup
 from tests.ports import free_port, free_ports
+from tiflow.exec.trees import remove_tree
 from tiflow.rpc import api, certificates
 from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tls import Tls, open_channel
@@ -279,7 +279,7 @@ class Cluster:
         self._kill_everything()
         assert not problems, "; ".join(problems)
         if self._own_directory and not self.failed:
-            shutil.rmtree(self.directory, ignore_errors=True)
+            remove_tree(str(self.directory))
 
     def kill(self, name: str, sig: signal.Signals = signal.SIGKILL) -> int:
         """Send the signal, and wait until the process has ended. Return its exit code."""

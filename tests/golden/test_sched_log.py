@@ -122,6 +122,7 @@ from tiflow.spec.model import (
     JobSpec,
     Limits,
     OutputsOf,
+    Packages,
     PlacementPolicy,
     Python,
     RetryPolicy,
@@ -578,6 +579,12 @@ class Recorder:
             replace(first, name="later", files=files, after=(After("main"),)),
         )
         self.propose(SubmitJob(JobSpec("sent", groups), "sent", self.machine.state.now_ms))
+        used = Attachment(Blob("0" * 64, 1), "packages"), Attachment(Blob("1" * 64, 1), start=1, stop=2)
+        kinds = Packages(("a==1",)), Packages(file="/uv.lock"), Packages(prebuilt="ml")
+        packaged = (
+            GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
+        )
+        self.propose(SubmitJob(JobSpec("packaged", tuple(packaged)), "packaged", self.machine.state.now_ms))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

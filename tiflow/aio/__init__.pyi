@@ -116,7 +116,7 @@ class Client:
         *,
         count: int | None = None,
         items: Iterable[Any] | None = None,
-        env: Mapping[str, str] | None = None,
+        env_vars: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
         stdin: str | bytes | os.PathLike[str] | None = None,

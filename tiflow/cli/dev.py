@@ -29,6 +29,7 @@ from tiflow.client.target import dev_addresses_path
 from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.exec.trees import remove_tree
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
 from tiflow.values import DEFAULT_ADDRESS
@@ -344,7 +345,7 @@ def _directory(data_dir: str | None, stack: ExitStack) -> Path:
     if data_dir is not None:
         return prepare_data_dir(data_dir, "--data-dir").resolve()
     temporary = tempfile.mkdtemp(prefix="tiflow-dev-")
-    stack.callback(shutil.rmtree, temporary, ignore_errors=True)
+    stack.callback(remove_tree, temporary)
     return Path(temporary).resolve()
 
 

@@ -78,7 +78,7 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
             )
         for other in (*_ITEMS, "count"):  # they exclude each other
             table.pop(other, None)
-    is_text = parents[-1:] in (["env"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
+    is_text = parents[-1:] in (["env"], ["env-vars"], ["labels"]) and parents[0] != "config"  # env.DEBUG=1 means "1"
     value = _value(text, setting)
     table[last] = text if is_text and not isinstance(value, str) else value
 

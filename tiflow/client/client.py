@@ -42,6 +42,7 @@ from tiflow.rpc.own_task import own_task
 from tiflow.rpc.tls import Tls
 from tiflow.security.principal import UNVERIFIED
 from tiflow.security.tokens import saved_ca_path
+from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
@@ -368,7 +369,7 @@ class Client(JobMethods):
                 script.
             items: Arguments for the calls. They and the return values can be of any type that can be pickled.
             path: Directories to put in front of `sys.path` on the executors. Default: those from which this
-                process imports, without those of Python and of installed packages; for a name, the current directory.
+                process imports, with installed packages as a last resort; for a name, the current directory.
             options: See `TaskOptions`.
 
         Returns:
@@ -398,7 +399,7 @@ class Client(JobMethods):
         *,
         count: int | None = None,
         items: Iterable[Any] | None = None,
-        env: Mapping[str, str] | None = None,
+        env_vars: Mapping[str, str] | None = None,
         cwd: str | os.PathLike[str] = "",
         result: str = "",
         stdin: str | bytes | os.PathLike[str] | None = None,
@@ -413,10 +414,11 @@ class Client(JobMethods):
 
         Args:
             argv: The program and its arguments. `{index}` and `{item}` are replaced by the index and the item of the
-                task, here and in the values of `env` and in `cwd`.
+                task, here and in the values of variables and in `cwd`.
             count: Number of tasks, instead of `items`. Default: 1.
             items: Strings, or values that are inserted as JSON.
-            env: Additional environment variables.
+            env_vars: Additional environment variables. They can also be given as `env`, unless that has packages,
+                whose programs are then first in PATH.
             cwd: Directory in which tasks start. Default: the current directory if the executor has it, otherwise an
                 empty directory.
             result: With "stdout", the result of a task is its output: a string, or bytes if it is not UTF-8. Default:
@@ -434,7 +436,8 @@ class Client(JobMethods):
             ResourceExhausted: A quota of the project is reached.
         """
         given = checked(options, TaskOptions)
-        check_type("env", env, dict[str, str] | None)
+        variables = parse_variables(given.get("env"), env_vars, "env_vars")
+        check_type("env" if env_vars is None else "env_vars", variables, dict[str, str])
         check_type("count", count, int | None)
         if not isinstance(cwd, str | os.PathLike):
             raise InvalidArgument(f"cwd = {cwd!r}: must be a path")
@@ -444,7 +447,7 @@ class Client(JobMethods):
             raise InvalidArgument(f"count = {count}: conflicts with items; remove one of them")
         blocks = () if items is None else items_encode(items)
         tasks = items_count(blocks) if items is not None else 1 if count is None else count
-        work = job_file.command(argv, env or {}, os.fspath(cwd), result, submission.current_directory())
+        work = job_file.command(argv, variables, os.fspath(cwd), result, submission.current_directory())
         submission.check_imported()
         if stdin is not None:
             given["stdin"] = stdin

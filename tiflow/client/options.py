@@ -12,18 +12,22 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
+from tiflow.spec.env_option import parse_env
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
+    Call,
+    Command,
     Files,
     GroupSpec,
     JobSpec,
     Limits,
     PlacementPolicy,
+    Python,
     RetryPolicy,
     Work,
 )
 from tiflow.spec.parse import parse_resources, parse_selector
-from tiflow.spec.python import versions
+from tiflow.spec.python import running, versions
 
 
 class CommonOptions(TypedDict, total=False):
@@ -54,6 +58,10 @@ class CommonOptions(TypedDict, total=False):
     #: relative names or patterns of further files to send, such as ``["data/*.csv", "{item}"]``. Each task finds its
     #: own under the same names
     inputs: Sequence[str | os.PathLike[str]]
+    #: packages of the tasks: a list such as ``["numpy==2.*"]``, the path of a requirements file, pyproject.toml or
+    #: uv.lock, or the path or name of an environment on the executors. By default, those of the executors; in a task,
+    #: its own. For `Client.run_command`, a dict has environment variables instead
+    env: Sequence[str] | str | os.PathLike[str] | Mapping[str, str]
 
 
 class JobOptions(CommonOptions, total=False):
@@ -113,7 +121,7 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
 
 
 _hints = cache(get_type_hints)
-_CHECKED_LATER = ("path", "initializer", "initargs", "working_dir", "inputs")  #: types that msgspec does not know
+_CHECKED_LATER = ("path", "initializer", "initargs", "working_dir", "inputs", "env")  #: msgspec lacks their types
 
 
 def check_type(name: str, value: object, hint: Any) -> None:
@@ -159,7 +167,7 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
         limits=options.get("limits", Limits()),
         secrets=dict(options.get("secrets", {})),
         files=_files(options),
-        **fields,
+        **_with_packages(fields, work, options.get("env")),
     )
 
 
@@ -195,6 +203,15 @@ def _files(options: Mapping[str, Any]) -> Files | None:
 
 def _text(path: Any) -> Any:
     return os.fspath(path) if isinstance(path, os.PathLike) else path
+
+
+def _with_packages(fields: dict[str, Any], work: Work, env: Any) -> dict[str, Any]:
+    if isinstance(env, Mapping) and not isinstance(work, Command):
+        raise InvalidArgument('env: only commands have environment variables; for packages, write ["numpy==2.*"]')
+    if env is None and running.inherited and isinstance(work, Python | Call):
+        packages, files = running.inherited
+        return fields | {"packages": packages, "attachments": (*fields.get("attachments", ()), *files)}
+    return fields if env is None else fields | {"packages": parse_env(env, os.getcwd())}
 
 
 def in_project(spec: JobSpec, project: str, default: str) -> JobSpec:

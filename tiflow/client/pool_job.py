@@ -202,6 +202,8 @@ class PoolJob:
         self._fetcher = Fetcher(masters, executors, self.id, self._uid)
         self._output = ShownOutput(executors, self._uid) if show_output else None
         self._renew_s = spec.client_ttl_ms / 4_000
+        if template.packages is not None:  # the replies tell of builds
+            self._renew_s = min(self._renew_s, 2.0)
         self._silence_s_max = spec.client_ttl_ms / 1_000 + masters.timeout_s
         self._last_answer_s = self._renewed_s = time.monotonic()
 
@@ -475,7 +477,9 @@ class PoolJob:
             self._call(api.CloseGroups(uid=self._uid))
             self._sealed = True
         elif time.monotonic() >= self._renewed_s + self._renew_s:
-            self._call(api.RenewClient(uid=self._uid))
+            preparing = self._call(api.RenewClient(uid=self._uid)).preparing
+            if preparing and self._output is not None:
+                self._output.show_once(preparing[0])
 
     def _has_work(self) -> bool:
         if self._over or self._to_cancel:

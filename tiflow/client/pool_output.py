@@ -43,7 +43,7 @@ class ShownOutput:
         #: group → (number of its first call, [(function name, number of consecutive calls)])
         self._groups: OrderedDict[str, tuple[int, list[tuple[str, int]]]] = OrderedDict()
         self._count = 0  #: number of calls so far
-        self._closed = False
+        self._closed = self._has_shown = False
         self._partial: dict[tuple[str, int, str], bytes] = {}  #: (group, index, stream) → incomplete line
 
     def add_group(self, group: str, functions: list[str]) -> None:
@@ -60,6 +60,13 @@ class ShownOutput:
         for address in addresses:
             if address and address not in self._readers and len(self._readers) < EXECUTORS_MAX and not self._closed:
                 self._readers[address] = _Reader(self._executors, address, self._job_uid, self._show)
+
+    def show_once(self, line: str) -> None:
+        """Print why calls do not start yet, unless such a line was printed before."""
+        if not self._has_shown:
+            self._has_shown = True
+            with suppress(OSError, ValueError):
+                print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
 
     def close(self) -> None:
         """Print no more output."""

@@ -73,11 +73,12 @@ class _Idle:
             if now_s - self._since_s >= IDLE_S:
                 self._since_s, self._of_members = now_s, next(iter(self._reasons()), "")
             return self._of_members
-        if info.running or info.ended or _ended(info) == info.total:
+        if (info.running and _ended(info)) or info.ended or _ended(info) == info.total:
             self._since_s = now_s
         if now_s - self._since_s < IDLE_S:
             return ""
-        return next(iter(self._reasons()), "")
+        # tasks count as running while their executor prepares them
+        return next((one for one in self._reasons() if not info.running or one.startswith("executor ")), "")
 
 
 def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":

@@ -9,6 +9,7 @@ from tiflow.client import submission
 from tiflow.client.uploads import Upload
 from tiflow.spec.items import paginate
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
+from tiflow.spec.packages import files_of
 from tiflow.spec.validate import check_group
 
 
@@ -23,7 +24,7 @@ def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
         from tiflow.client.sent_files import ship_files  # only now, because it imports pathspec
 
         group = ship_files(group, upload)
-    return _with_pages(group, upload)
+    return _with_pages(_with_packages(group, upload), upload)
 
 
 def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:
@@ -49,3 +50,12 @@ def shipped(spec: JobSpec, upload: Upload, id: str = "") -> Iterator[JobSpec]:
         submission.check(replace(spec, id=id) if id else spec)
         upload.flush()
         yield spec
+
+
+def _with_packages(group: GroupSpec, upload: Upload) -> GroupSpec:
+    if group.packages is None or not group.packages.file or files_of(group) is not None:
+        return group
+    from tiflow.client.package_files import read_package_files
+
+    blob = upload.add(read_package_files(group.packages.file), name=group.packages.file)
+    return replace(group, attachments=(*group.attachments, Attachment(blob, "packages")))

@@ -32,7 +32,7 @@ from tiflow.spec.model import (
     Python,
     Selector,
 )
-from tiflow.spec.python import calls, pickler, running, versions
+from tiflow.spec.python import calls, last_resort, pickler, running, versions
 from tiflow.spec.python.encoding import Pickled, encode_plain
 from tiflow.spec.selectors import matches
 from tiflow.spec.validate import check_job
@@ -167,14 +167,16 @@ def _root_of(module_name: str) -> list[str]:
 def import_path(more: Sequence[str] = ()) -> list[str]:
     """Return the directories from which this process imports, followed by `more`.
 
-    Those of Python and of installed packages are left out: they would hide the executor's own, which may belong to
-    another version of Python.
+    Those of Python are left out, and those of installed packages are a last resort: they would hide the executor's
+    own, which may belong to another version of Python.
     """
     roots = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     installed = {os.path.abspath(root) for root in (*roots, *site.getsitepackages(), site.getusersitepackages())}
     found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
+    installed.add(f"{os.path.dirname(os.path.dirname(__file__))}/exec")  # on the path of tasks with `env`
     own = [entry for entry in found if not any(entry == root or entry.startswith(f"{root}/") for root in installed)]
-    return list(dict.fromkeys(own))
+    packages = [entry for entry in found if entry in installed and entry.endswith("-packages")]
+    return list(dict.fromkeys(own + last_resort.entries(packages)))
 
 
 def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:

@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.config.executor_groups import SLOTS_MAX
+from tiflow.config.packages import PackagesConfig, check_packages
 from tiflow.config.security import (
     ExecutorSecurity,
     SecretsConfig,
@@ -141,6 +142,7 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     env: dict[str, str] = {}  #: additional environment variables of tasks
     job_types: dict[str, str] = {}  #: job types in addition to the installed ones: name = "module:Class"
     worker: WorkerConfig = WorkerConfig()
+    packages: PackagesConfig = PackagesConfig()
     limits: LimitsConfig = LimitsConfig()
     sandbox: SandboxConfig = SandboxConfig()
     retention: RetentionConfig = RetentionConfig()
@@ -215,6 +217,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     for label, text in config.labels.items():
         check_label(label, text, where("labels"))
     _check_tasks(config, where)
+    check_packages(config.packages, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
     check_executor_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, join, where)
     check_log(config.log, where)

@@ -16,7 +16,7 @@ from tiflow.errors import NoSpace, TiflowError, Unavailable
 from tiflow.exec import layout, outputs
 from tiflow.exec.actions import Assignment
 from tiflow.exec.masters import Masters
-from tiflow.exec.preparing import BetterElsewhere
+from tiflow.exec.preparing import BetterElsewhere, doing
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
@@ -89,7 +89,8 @@ class Blobs:
             return assignment
         keys = [Key(assignment.project, one.blob) for one in attachments]
         try:
-            await self.fetch(keys)
+            with doing(f"fetches {show_size(sum(key.blob.size_bytes for key in keys))}"):
+                await self.fetch(keys)
         except NoSpace as error:
             log.warning("blobs_not_fetched", throttle="blobs_not_fetched", job=assignment.job_id, reason=str(error))
             blobs = tuple(key.blob for key in keys if key not in self.store.blobs)[:BLOBS_PER_REQUEST]

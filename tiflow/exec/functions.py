@@ -14,6 +14,7 @@ from tiflow.exec.mask import Mask
 from tiflow.spec.failures import CannotRun, describe_import, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
+from tiflow.spec.python import last_resort
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import importing, run
 
@@ -58,7 +59,7 @@ class Functions:
         assert type(work) is Python or type(work) is Call  # isinstance takes longer than a short task
         self._blob_dir = batch.blob_dir
         if work.path != self._path:
-            self._set_path(work.path)
+            self._set_path(work.path, has_env=batch.spec.packages is not None)
         if self._calls is not None:
             self._calls.begin()
         if type(work) is Call:
@@ -79,12 +80,17 @@ class Functions:
             self._calls = Calls(lambda: self._blob_dir)
         return self._calls
 
-    def _set_path(self, path: tuple[str, ...]) -> None:
+    def _set_path(self, path: tuple[str, ...], *, has_env: bool) -> None:
         """Put the job's directories on sys.path. All tasks of a worker process have the same `path`."""
+        first, last = last_resort.split(path)
+        first = list(map(os.path.abspath, first))  # relative ones are in the copy of `working_dir`
+        own = list(takewhile(lambda part: part not in sys.path, first))
+        if has_env:
+            sys.path[1:1] = first  # behind `envs.entry.STUB`
+        else:
+            sys.path[:0] = first
+            sys.path += [part for part in last if part not in sys.path]
         self._path = path
-        path = tuple(map(os.path.abspath, path))  # relative ones are in the copy of `working_dir`
-        own = list(takewhile(lambda part: part not in sys.path, path))
-        sys.path[:0] = path
         for name in _shadowed(own):
             del sys.modules[name]
 

@@ -336,7 +336,7 @@ class Guardian:
         self._sandbox.enter(order["box"])
         self._sandbox.close()
         procs.limit_open_files(self._usual_files)  # after the guardian's files were closed
-        settings = self._settings.of(token, box, cgroup, lent)
+        settings = self._settings.of(token, box, cgroup, lent, preloads=order.get("preloads", True))
         worker.serve(fds[0], fds[1], settings)
 
     # ---- end of processes

@@ -105,9 +105,9 @@ class GuardianClient:
         """Send the settings of worker processes (see worker.Settings). Must be called before the first one starts."""
         self._send({"op": "settings", "settings": settings})
 
-    def start_worker(self, token: str, box: Box, fds: Sequence[int]) -> None:
+    def start_worker(self, token: str, box: Box, fds: Sequence[int], *, preloads: bool = True) -> None:
         """Start a worker process. `fds`: its socket, the memory shared with this process, stdout and stderr."""
-        self._send({"op": "worker", "token": token, "box": box.order}, fds)
+        self._send({"op": "worker", "token": token, "box": box.order, "preloads": preloads}, fds)
 
     def start_command(
         self,
@@ -167,16 +167,38 @@ class GuardianClient:
             self._send(order, [reply.fileno(), output, output])
             os.close(unread)
             os.close(output)
-            ended = self._helpers[token] = asyncio.get_running_loop().create_future()
-            try:
-                message = await ended
-            finally:
-                del self._helpers[token]
-                if ended.cancelled():
-                    self.signal(token, signal.SIGKILL)
-            if "error" in message:
-                raise OSError(message["error"])
+            await self._end_of(token)
             return helpers.read_reply(reply.fileno())
+
+    async def run_program(
+        self, box: Box, argv: Sequence[str], env: Mapping[str, str], secrets: Mapping[str, str], output: int
+    ) -> int:
+        """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
+        canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
+        token = f"h{next(self._helper_numbers)}"
+        self.start_command(token, box, argv, env, box.work_dir, "", Limits(), [output] * 2, None, secrets)
+        return os.waitstatus_to_exitcode((await self._end_of(token))["status"])
+
+    async def wait_for_lease(self) -> None:
+        """Wait until processes can be started. The first assignments of a session arrive before its lease."""
+        while procs.boot_ns() >= self.until_ns:  # noqa: ASYNC110  rare and short
+            await asyncio.sleep(0.01)
+
+    async def _end_of(self, token: str) -> Message:
+        """Wait until a helper and its descendants are gone. Raises OSError if it could not be started."""
+        ended = self._helpers[token] = asyncio.get_running_loop().create_future()
+        try:
+            await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            self.signal(token, signal.SIGKILL)
+            await asyncio.wait([ended], timeout=KILL_S_MAX)  # its box is removed next
+            raise
+        finally:
+            del self._helpers[token]
+        message: Message = ended.result()
+        if "error" in message:
+            raise OSError(message["error"])
+        return message
 
     def signal(self, token: str, signum: int) -> None:
         """Signal a child's process group, if it still exists."""

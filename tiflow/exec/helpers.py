@@ -11,6 +11,7 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec import outputs
+from tiflow.exec.envs import entry
 from tiflow.exec.trees import open_regular, remove_tree
 from tiflow.spec.model import SPEC_BYTES_MAX
 from tiflow.spec.sources import read_items
@@ -30,7 +31,11 @@ def _collect(directory: str, patterns: list[str], kept: str, start: str | None) 
     return lines
 
 
-_FUNCTIONS: dict[str, Callable[..., list[str]]] = {"collect": _collect, "read_items": _read_items}
+_FUNCTIONS: dict[str, Callable[..., list[str]]] = {
+    "collect": _collect,
+    "read_items": _read_items,
+    "check_environment": entry.check,
+}
 
 
 def run(function: str, arguments: list[Any], fd: int) -> None:

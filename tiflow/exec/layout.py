@@ -14,6 +14,7 @@
     public/ca.pem                                        the certificate by which tasks recognize the masters
     public/blobs/…                                       see `store.files`
     public/outputs/…                                     see `task_files`
+    public/envs/…                                        see `envs.cache`
     public/store-dir                                     link whose text names the directory in the shared store
     tls/…                                                see `joining`
     attempts.db                                          see `attempts`

@@ -183,6 +183,7 @@ async def _serve(
     enrollment: "Enrollment | None",
 ) -> None:
     from tiflow.exec.blobs import Blobs
+    from tiflow.exec.envs.cache import Environments
     from tiflow.exec.gate import Gate
     from tiflow.exec.journal import Journal
     from tiflow.exec.masters import Masters
@@ -216,8 +217,10 @@ async def _serve(
     blobs = Blobs(uid, config.name, data_dir, reserve_bytes, members.masters, channels, agent.assignments)
     await blobs.store.open()
     task_files = TaskFiles(data_dir, reserve_bytes, members.masters, channels, agent.has)
-    steps: list[Step] = [blobs.prepare, task_files.prepare]
+    environments = Environments(config, settings, guardian, boxes)
+    steps: list[Step] = [blobs.prepare, task_files.prepare, environments.prepare]
     runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
+    environments.in_use = runner.assignments
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
     )

@@ -1,7 +1,10 @@
 """Gets all that the tasks of an assignment need before they start. Meanwhile their slots run other tasks."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import islice
 from typing import TypeAlias
 
 import structlog
@@ -16,6 +19,10 @@ from tiflow.spec.model import GroupSpec
 #: TiflowError. It is canceled if the tasks are revoked.
 Step: TypeAlias = Callable[[Assignment], Awaitable[Assignment]]
 
+ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.session`
+
+_activities: ContextVar[list[str]] = ContextVar("activities")  #: of the current preparation, the innermost last
+
 log = structlog.get_logger()
 
 
@@ -23,8 +30,19 @@ class BetterElsewhere(Exception):
     """A step has failed, but would succeed on another executor. The tasks are released without an attempt."""
 
 
+@contextmanager
+def doing(activity: str) -> Iterator[None]:
+    """Tell users what a step does meanwhile. They read "executor NAME " and `activity`, such as "fetches 1 GiB"."""
+    activities = _activities.get([])
+    activities.append(activity)
+    try:
+        yield
+    finally:
+        activities.remove(activity)
+
+
 def needs_preparation(spec: GroupSpec) -> bool:
-    return bool(spec.attachments or spec.files)
+    return bool(spec.attachments) or spec.files is not None or spec.packages is not None
 
 
 class Preparer:
@@ -39,10 +57,19 @@ class Preparer:
     ) -> None:
         self._steps, self._on_ready, self._on_error = steps, on_ready, on_error
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
+        self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
+
+    def activities(self) -> dict[int, str]:
+        """Return what the steps are doing, by job uid."""
+        found = {uid: activities[-1] for uid, activities in self._activities.values() if activities}
+        return dict(islice(found.items(), ACTIVITIES_MAX))
 
     def begin(self, assignment: Assignment) -> None:
         if assignment.placement not in self._running:
-            self._running[assignment.placement] = asyncio.create_task(self._prepare(assignment))
+            activities: list[str] = []
+            task = self._running[assignment.placement] = asyncio.create_task(self._prepare(assignment, activities))
+            self._activities[task] = assignment.job_uid, activities
+            task.add_done_callback(self._activities.pop)
 
     def cancel_unless(self, is_needed: Callable[[int], bool]) -> None:
         """Stop preparing the placements that are no longer needed."""
@@ -50,7 +77,8 @@ class Preparer:
             for placement in [one for one in self._running if not is_needed(one)]:
                 self._running.pop(placement).cancel()
 
-    async def _prepare(self, assignment: Assignment) -> None:
+    async def _prepare(self, assignment: Assignment, activities: list[str]) -> None:
+        _activities.set(activities)
         error: Exception | None = None
         try:
             for step in self._steps:

@@ -100,6 +100,14 @@ class Runner:
             if self.agent.has(assignment.placement):
                 self._preparer.begin(assignment)
 
+    def assignments(self) -> list[Assignment]:
+        """Return the assignments whose files a task or a worker process may use."""
+        return self.agent.assignments() + self._workers.assignments()
+
+    def preparing(self) -> dict[int, str]:
+        """Return what the tasks of jobs wait for, by job uid."""
+        return self._preparer.activities()
+
     def _prepared(self, assignment: Assignment) -> None:
         self.do(self.agent.prepared(assignment, now()))
 
@@ -265,7 +273,7 @@ class Runner:
 
     def _variables(self, run: Run) -> dict[str, str]:
         """Return the environment variables of a batch."""
-        return self.cluster | self._identity(run)
+        return self.cluster | run.assignment.variables | self._identity(run)
 
     @staticmethod
     def _identity(run: Run) -> dict[str, str]:

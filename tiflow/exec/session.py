@@ -468,6 +468,8 @@ class Session:
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
+        if preparing := self._runner.preparing():
+            beat.preparing.update(preparing)
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
     async def _watch_leader(self) -> None:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec import functions, layout, outputs, procs, unfinished
+from tiflow.exec.envs import entry
 from tiflow.exec.functions import Batch, Functions
 from tiflow.exec.procs import boot_ns
 from tiflow.exec.results import Keeper, ResultTooLarge
@@ -83,9 +84,10 @@ class Settings(Struct, frozen=True):
     cgroup: str = ""  #: cgroup that the process may create to limit its memory
     lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
 
-    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...]) -> "Settings":
+    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...], *, preloads: bool = True) -> "Settings":
         """Return the settings of a single process."""
-        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent)
+        preload = self.preload if preloads else ()
+        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent, preload=preload)
 
     def keeper(self, box: str) -> Keeper:
         return Keeper(box, self.result_bytes_max, self.results_url)
@@ -298,6 +300,9 @@ class Worker:
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
             if batch.spec.limits != _UNLIMITED or self._settings.lent:
                 apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
+            if batch.spec.packages is not None:
+                os.environ.update(batch.variables)  # .pth files run code
+                entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
             self._files.watch()
         self._meter.begin()
         for name, value in batch.variables.items():

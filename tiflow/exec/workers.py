@@ -42,7 +42,7 @@ FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: sea
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
 IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
 
-#: job uid, sys.path, limits, directory, secrets, files: only tasks with the same key share a worker process
+#: job uid, sys.path, limits, directory, variables, files: only tasks with the same key share a worker process
 Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
 
 KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
@@ -69,6 +69,7 @@ class WorkerProcess:
         self.token = token
         self._recent = recent
         self.key: Key | None = None  #: the tasks that it serves; None: it is clean
+        self.assignment: Assignment | None = None  #: of its first batch
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
         self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
@@ -381,8 +382,11 @@ class Workers:
         else:
             while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
                 self._end(self._clean.pop(0))
-            found = self._clean.pop(0) if self._clean else self._fork()
-            found.key = key
+            if self._settings.preload and run.assignment.spec.packages is not None:
+                found = self._fork(preloads=False)  # native code cannot be unloaded
+            else:
+                found = self._clean.pop(0) if self._clean else self._fork()
+            found.key, found.assignment = key, replace(run.assignment, items=())
             self._count_job(key[0])
         self.busy[run.slot] = found
         found.start(run, variables)
@@ -412,11 +416,11 @@ class Workers:
         while len(self._clean) < self._clean_wanted:
             self._clean.append(self._fork())
 
-    def _fork(self) -> WorkerProcess:
+    def _fork(self, *, preloads: bool = True) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
         process = WorkerProcess(token, self._settings, self._recent, self._boxes, self._on_notification)
-        self._guardian.start_worker(token, process.box, process.child_fds)
+        self._guardian.start_worker(token, process.box, process.child_fds, preloads=preloads)
         process.close_child_fds()
         return process
 
@@ -483,6 +487,11 @@ class Workers:
             timer.cancel()
             self._on_done(token)
 
+    def assignments(self) -> list[Assignment]:
+        """Return an assignment of each process that has run tasks."""
+        processes = (*self.busy.values(), *self._idle, *self._ending.values())
+        return [process.assignment for process in processes if process.assignment is not None]
+
     def slot_of(self, token: str) -> int | None:
         """Return the slot of a worker process; None: it has no batch."""
         return next((slot for slot, process in self.busy.items() if process.token == token), None)
@@ -525,4 +534,11 @@ def _key(assignment: Assignment) -> Key:
     assert type(work) is Python or type(work) is Call
     spec = assignment.spec
     files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
-    return assignment.job_uid, work.path, spec.limits, spec.directory, assignment.secrets, files
+    return (
+        assignment.job_uid,
+        work.path,
+        spec.limits,
+        spec.directory,
+        assignment.variables | assignment.secrets,
+        files,
+    )

@@ -16,6 +16,7 @@ from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.proposer import Proposer
+from tiflow.master.session import preparations
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.task_list import get_grid
@@ -174,6 +175,7 @@ class Service(StateReader):
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
         leader = self.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
+        waiting += preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
         waiting += [one.summary for one in await self._explain(job)] if leader else []
         self.record_wait(request.waiter, job.uid)
         return replace(
@@ -366,7 +368,7 @@ class Service(StateReader):
         leader.clients.renew(uid)
         job = self.state.job_of(uid)
         if job is not None:
-            return self._pool_info(job)
+            return replace(self._pool_info(job), preparing=tuple(preparations(leader.sessions.values(), uid)))
         if (archived := await self.archived("", uid)) is None:
             raise NotFound(f"job with uid {uid} not found: it was deleted")
         (job,) = archived.jobs.values()

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from itertools import islice
 
 import structlog
 
@@ -17,6 +18,7 @@ OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow
 UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
 CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
 DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
+PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: of `Heartbeat.preparing`
 MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
 
 log = structlog.get_logger()
@@ -39,6 +41,7 @@ class Session:
         self.draining = False  #: whether the executor accepts no more tasks
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.stuck = ""  #: processes that cannot be killed; "": none
+        self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.relay = ""  #: name of the master that relays the session; "": none
         self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
         self.key = b""  #: see `security.signed`; older executors have none
@@ -71,6 +74,9 @@ class Session:
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
         self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
         self.hold = beat.hold
+        if self.preparing or beat.preparing:
+            activities = islice(beat.preparing.items(), PREPARING_MAX)
+            self.preparing = {uid: text[:ACTIVITY_CHARS_MAX] for uid, text in activities}
         if abs(self.clock_offset_ms) > OFFSET_MS_MAX and now_s >= self._warn_at_s:
             self._warn_at_s = now_s + CLOCK_WARNING_S
             log.warning(
@@ -135,6 +141,18 @@ class Session:
                     self._unsent_bytes -= message.ByteSize()
             if self.closed and not self._outbox:
                 return
+
+
+def preparations(sessions: Iterable[Session], job_uid: int) -> list[str]:
+    """Describe what executors do before tasks of a job can start, in at most three lines."""
+    names: dict[str, list[str]] = {}
+    for session in sessions:
+        if job_uid in session.preparing:
+            names.setdefault(session.preparing[job_uid], []).append(session.name)
+    return [
+        f"executor {min(some)} {activity}" + f" (and {len(some) - 1} more)" * (len(some) > 1)
+        for activity, some in islice(names.items(), 3)
+    ]
 
 
 def revoked_tasks(placement: Placement) -> pb.RevokedTasks:

@@ -49,6 +49,8 @@ def from_rpc_error(error: grpc.RpcError, *, write: bool) -> TiflowError:
     if kind is NotLeader:
         return NotLeader(metadata.get(LEADER_KEY))
     if kind is not None:
+        if details.endswith("unknown field `packages`"):
+            details += ": these masters run a release without `env`; upgrade them"
         return kind(details)
     if code in _PERHAPS:
         unsent = details.startswith("failed to connect to all addresses")

@@ -53,6 +53,7 @@ from tiflow.sched.schedules import spec_of_run
 from tiflow.sched.state import State
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import ERROR_CHARS_MAX, LABEL_CHARS_MAX, MASTER_GROUP, Framework, GroupSpec, JobSpec
+from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length, check_fields, check_id
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
@@ -152,6 +153,7 @@ def _check_new(spec: JobSpec) -> int:
     """Check the spec of a job that starts now, and return its size in bytes."""
     size = check_job(spec)
     for group in spec.groups:
+        check_sent(group)
         if group.items_from:
             reason = "must be read by the client before it submits the job; only schedules read items at each run"
             raise InvalidField("items", reason, group.items_from)
@@ -181,6 +183,7 @@ def _check_added(group: GroupSpec) -> int:
     """Check the spec of a group that is added to an open job, and return its size in bytes."""
     check_regex_count((group,))
     check_group(group)
+    check_sent(group)
     if group.after:
         reason = "is not supported for a group of an open job; add the group when the other groups have ended"
         raise InvalidField("after", reason)
@@ -207,6 +210,8 @@ def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
     check_job(replace(command.spec, id=command.name))
+    for group in command.spec.groups:
+        check_sent(group)
     known = state.schedules.get(command.name)
     if command.replaces and known is not None and known.spec.project != command.spec.project:
         # the new project could cancel and delete the runs of the old one

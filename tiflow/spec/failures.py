@@ -27,7 +27,7 @@ def describe(error: BaseException) -> str:
 
 def describe_import(error: BaseException) -> str:
     """Describe an import error, with a remedy if a module is missing."""
-    remedy = "; install it on the executors, or add its directory, which they must be able to read, to `path`"
+    remedy = '; name its package in `env`, such as env=["numpy"], or send your own code with working_dir="."'
     return describe(error) + (remedy if isinstance(error, ModuleNotFoundError) else "")
 
 

@@ -3,6 +3,7 @@
     type = "python"                              # or "command", with argv = ["gzip", "{item}"]
     function = "wordcount:count_words"
     path = ["."]                                 # import directories; default: the directory of the file
+    env = ["numpy==2.*"]                         # packages; or "requirements.txt", "pyproject.toml", "uv.lock"
     items-glob = "{python-stdlib}/*.py"          # or items = [...], items-file = "paths.txt", or count = 10
     attempts = 3                                 # see also backoff, backoff-max, backoff-multiplier, backoff-reset
     final-errors = ["KeyError"]                  # not retried; for commands: final-exit-codes = [2]
@@ -38,7 +39,7 @@
     output = "10MiB"                             # the newest part of stdout, and of stderr, that is kept
     nice = 10                                    # 1 to 19: yield the processor to tasks with a lower value
 
-Paths are relative to the file: items-glob, items-file, path, cwd, and the program in argv if it contains a slash, for
+Paths are relative to the file: items-glob, items-file, path, env, cwd, and a program in argv with a slash, for
 example "./clean.sh". Tasks start in the directory of the file if the executor has it, else in an empty directory.
 With `outputs`, even an empty list, they always start in an empty directory. With result = "stdout", the output of a
 command is its result.
@@ -72,6 +73,7 @@ from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.decoders import decoder
+from tiflow.spec.env_option import parse_env, parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -137,7 +139,8 @@ class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     function: str = ""  #: module:name
     path: tuple[str, ...] | None = None
     argv: tuple[str, ...] = ()
-    env: dict[str, str] = {}
+    env: dict[str, str] | tuple[str, ...] | str | None = None  #: packages; a table: variables of a command
+    env_vars: dict[str, str] = {}  #: variables of a command, if `env` has packages
     secrets: dict[str, str] = {}
     cwd: str = ""
     result: str = ""  #: stdout: the output of a command is its result; "": no result
@@ -289,6 +292,7 @@ def _group(file: GroupFile, at: str, directory: Path | None, placement: Placemen
         directory=str(directory or "") if file.outputs is None else "",
         outputs=file.outputs or (),
         files=_files(file, directory),
+        packages=parse_env(file.env, None if directory is None else str(directory), f"{at}env"),
     )
 
 
@@ -332,6 +336,7 @@ def _job_master(file: JobFile, at: str, directory: Path | None) -> GroupSpec:
             "function": file.function,
             "argv": file.argv,
             "env": file.env,
+            "env-vars": file.env_vars,
             "cwd": file.cwd,
             "result": file.result,
             "items": file.items,
@@ -380,8 +385,10 @@ def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
         given = f'type = "{file.type}": is not known' if file.type else "type is missing"
         more = "; for a framework type, write a job file without [[group]]" if file.type else ""
         raise InvalidArgument(f'{at}{given}; write type = "python" or type = "command"{more}')
+    variables = parse_variables(file.env, file.env_vars, f"{at}env-vars")
     if kind == "python":
-        _refuse_others(at, "python", argv=file.argv, env=file.env, cwd=file.cwd, result=file.result)
+        _refuse_others(at, "python", **{"env-vars" if file.env_vars else "env": variables})
+        _refuse_others(at, "python", argv=file.argv, cwd=file.cwd, result=file.result)
         if not file.function:
             raise InvalidArgument(
                 f'{at}function is missing; write function = "MODULE:FUNCTION", for example "wordcount:count_words"'
@@ -391,7 +398,7 @@ def _work(file: GroupFile, at: str, directory: Path | None) -> Work:
     _refuse_others(at, "command", function=file.function, path=file.path)
     if not file.argv:
         raise InvalidArgument(f'{at}argv is missing; write the program and its arguments: argv = ["sleep", "1"]')
-    return command(file.argv, file.env, file.cwd, file.result, str(directory or "/"))
+    return command(file.argv, variables, file.cwd, file.result, str(directory or "/"))
 
 
 def command(

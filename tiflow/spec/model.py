@@ -54,6 +54,7 @@ SECRET_FILE = "file:"  #: prefix of a secret that is a file on the executor
 INLINE_BYTES_MAX = 64 << 10  #: size of a value, or of a list of items, in the log; larger ones are blobs
 BLOB_BYTES_MAX = 1 << 40
 ATTACHMENTS_MAX = 5_000  #: per job, or per group of a pool
+REQUIREMENTS_MAX = 1_000
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
 
 
@@ -247,8 +248,9 @@ class Attachment(Record, frozen=True, array_like=True):
 
     blob: Blob
     #: value: a pickle refers to it; items: a msgpack array with the items of the tasks [start, stop);
-    #: pack: files for the tasks (`tiflow.spec.packs`); file: a large file that a pack names
-    role: Annotated[str, OneOf(("value", "items", "pack", "file"))] = "value"
+    #: pack: files for the tasks (`tiflow.spec.packs`); file: a large file that a pack names;
+    #: packages: the content of `Packages.file`
+    role: Annotated[str, OneOf(("value", "items", "pack", "file", "packages"))] = "value"
     start: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0
     stop: Annotated[int, Between(0, TASKS_PER_JOB_MAX)] = 0  #: 0: all tasks need it
 
@@ -287,6 +289,15 @@ class Files(Record, frozen=True):
         return bool(self.working_dir or self.inputs or self.outputs_of)
 
 
+class Packages(Record, frozen=True):
+    """The Python environment of tasks (`env`). At most one field is set; with none, it has no packages."""
+
+    requirements: Annotated[tuple[str, ...], Length(0, REQUIREMENTS_MAX)] = ()  #: as in a requirements file
+    #: path on the client of a requirements file, pyproject.toml or uv.lock. Its content is an attachment
+    file: str = ""
+    prebuilt: str = ""  #: absolute path of an environment on the executors, or its name in their settings
+
+
 class GroupSpec(Record, frozen=True):
     """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
 
@@ -317,6 +328,7 @@ class GroupSpec(Record, frozen=True):
     secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
     files: Annotated[Files | None, Since(5)] = None  #: files of the client that tasks get
+    packages: Annotated[Packages | None, Since(5)] = None  #: None: tasks run in the environment of their executor
 
     @property
     def has_pages(self) -> bool:

@@ -30,6 +30,7 @@ from tiflow.spec.model import (
     Selector,
     encoded_bytes,
 )
+from tiflow.spec.packages import check_packages
 from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.secrets import check_secrets
 from tiflow.spec.selectors import check_regex
@@ -111,6 +112,8 @@ def check_group(group: GroupSpec, at: str = "") -> None:
         check_files(group, at)
     if group.secrets:
         check_secrets(group.secrets, getattr(group.work, "env", {}), f"{at}secrets")
+    if group.packages is not None:
+        check_packages(group, group.packages, at)
     _check_final(group, f"{at}retry.")
 
 

@@ -193,6 +193,7 @@ class PoolInfo(Struct, frozen=True):
     state: str
     error: str = ""
     kept: tuple[str, ...] = ()  #: groups that could not be dropped because they have not ended
+    preparing: tuple[str, ...] = ()  #: what executors do before calls can start
 
 
 class Filter(Struct, frozen=True):

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 from decimal import Decimal
@@ -32,7 +33,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_reads import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Limits, RetryPolicy, Selector
-from tiflow.spec.python import calls, running, versions
+from tiflow.spec.python import calls, last_resort, running, versions
 from tiflow.spec.views import ExecutorInfo, GroupProgress, MemberInfo, TaskInfo, decode_status
 
 encode = msgpack.encode
@@ -227,7 +228,8 @@ def test_an_importable_function_is_sent_by_name_with_only_the_own_directories(
 
     python = master.specs[client.run_python(function, ["a"]).id].groups[0].work
 
-    assert (python.function.endswith(name), python.pickled, python.path) == (True, b"", (str(tmp_path),))
+    assert (python.function.endswith(name), python.pickled) == (True, b"")
+    assert last_resort.split(python.path) == ([str(tmp_path)], [sysconfig.get_path("purelib")])
 
 
 def test_local_functions_and_items_that_are_not_plain_are_pickled(client: Client, master: Any):

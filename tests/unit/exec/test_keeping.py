@@ -117,7 +117,7 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     monkeypatch.setattr(keeping, "sync_directory", lambda path: may_sync.wait(30))
     agent, guardian, memories = Mock(Agent, slots=0), Mock(), []
     agent.succeeded.return_value = agent.worker_died.return_value = []
-    guardian.start_worker.side_effect = lambda token, box, fds: memories.append(os.dup(fds[1]))
+    guardian.start_worker.side_effect = lambda token, box, fds, **_: memories.append(os.dup(fds[1]))
     guardian.run_helper.side_effect = lambda box, function, *arguments: asyncio.to_thread(outputs.collect, *arguments)
     runner = Runner(agent, guardian, Mock(), worker.Settings(str(tmp_path), 1, 1), Mock(), boxes_in(tmp_path))
     monkeypatch.setattr(runner, "do", lambda actions: None)

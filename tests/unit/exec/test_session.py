@@ -31,6 +31,7 @@ def idle_runner() -> Any:
         kept_jobs=list,
         on_change=None,
         stuck="",
+        preparing=dict,
     )
 
 

@@ -38,7 +38,7 @@ def ruleset(version: int, hidden: Collection[str] = (), own: str = "", public: s
     for path in (*_beside(hidden), own) if hidden else ("/",):
         _allow(rules, path, handled)
     if hidden:
-        _allow(rules, public, _READ_FILE)
+        _allow(rules, public, _READ_FILE | _EXECUTE)
     return rules
 
 

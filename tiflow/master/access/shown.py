@@ -20,6 +20,8 @@ def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
         )
         for one in spec.groups
     )
+    if not sees_input:  # the URL of a package may have a password
+        groups = (replace(one, packages=None) for one in groups)
     return replace(spec, groups=tuple(groups))
 
 

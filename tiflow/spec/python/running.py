@@ -5,11 +5,14 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
+from tiflow.spec.model import Attachment, Packages
 from tiflow.spec.python.exiting import exit_process
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
 is_importing = False  #: whether this is a worker process that is importing a user's modules
+#: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
+inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 
 
 def run(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

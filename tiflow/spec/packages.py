@@ -1,0 +1,47 @@
+"""The rules for the packages of a group, and the files that name them."""
+
+import re
+
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.model import Blob, Framework, GroupSpec, Packages
+from tiflow.spec.rules import check_fields
+
+#: the names of the files in the blob of a group, which is a msgpack map of their texts
+REQUIREMENTS, CONSTRAINTS, PROJECT, LOCK = "requirements.txt", "constraints.txt", "pyproject.toml", "uv.lock"
+FILES_BYTES_MAX = 16 << 20
+CHARS_MAX = 4_096  #: of a requirement or a path
+_DESCRIBED_CHARS_MAX = 120
+
+
+def files_of(group: GroupSpec) -> Blob | None:
+    """Return the blob with the content of `packages.file`; None if the client has not sent one."""
+    return next((one.blob for one in group.attachments if one.role == "packages"), None)
+
+
+def describe(packages: Packages) -> str:
+    text = packages.prebuilt or packages.file.rpartition("/")[2] or f"[{', '.join(packages.requirements)}]"
+    return text if len(text) <= _DESCRIBED_CHARS_MAX else f"{text[:_DESCRIBED_CHARS_MAX]}…"
+
+
+def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
+    """Raise InvalidField unless the packages of a group are valid."""
+    key = f"{at}env"
+    check_fields(packages, f"{key}.")
+    if isinstance(group.work, Framework):
+        raise InvalidField(key, "has no effect in long-running jobs; install their packages with the job type")
+    if sum(map(bool, (packages.requirements, packages.file, packages.prebuilt))) > 1:
+        raise InvalidField(key, "only one of requirements, file and prebuilt can be set")
+    for text in (*packages.requirements, packages.file, packages.prebuilt):
+        if len(text) > CHARS_MAX or not text.isprintable():
+            raise InvalidField(key, f"must be one line of at most {CHARS_MAX} characters", text)
+    for text in packages.requirements:
+        if re.fullmatch(r"[A-Z_][A-Z0-9_]*=[^=].*", text):
+            raise InvalidField(key, "is not a package; environment variables are a dict or a table", text)
+    if ":" in packages.prebuilt:  # it becomes a part of PATH
+        raise InvalidField(key, "must be a path without a colon", packages.prebuilt)
+
+
+def check_sent(group: GroupSpec) -> None:
+    """Raise InvalidField if a group still names a file of the client."""
+    if group.packages is not None and group.packages.file and files_of(group) is None:
+        raise InvalidField("env", "must be read by the client; list the packages instead", group.packages.file)

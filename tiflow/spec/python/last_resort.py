@@ -1,0 +1,24 @@
+"""Lets workers import the packages that are installed for the client, if they have no others of these names and can
+read the directories.
+
+These directories are entries of `path` that cannot exist, so executors of earlier releases ignore them.
+"""
+
+import os
+from collections.abc import Iterable
+
+from tiflow.spec.python.versions import PYTHON
+
+_PREFIX = f"{os.devnull}/installed-"
+_OF_THIS_PYTHON = f"{_PREFIX}{PYTHON}/"
+
+
+def entries(directories: Iterable[str]) -> list[str]:
+    """Return the entries of `path` for absolute directories with packages for this version of Python."""
+    return [_OF_THIS_PYTHON + directory[1:] for directory in directories]
+
+
+def split(path: Iterable[str]) -> tuple[list[str], list[str]]:
+    """Return the directories for the front of `sys.path`, and those for its end."""
+    first = [entry for entry in path if not entry.startswith(_PREFIX)]
+    return first, [entry[len(_OF_THIS_PYTHON) - 1 :] for entry in path if entry.startswith(_OF_THIS_PYTHON)]
