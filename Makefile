@@ -196,6 +196,10 @@ bench-framework: engine  ## Measure recovery of job masters after faults
 bench-pool: engine  ## Compare pools with other executors of concurrent.futures: calls per second, latency
 	$(PY) -m tests.bench.pool
 
+.PHONY: bench-data
+bench-data: dev-setup  ## Measure an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items (BENCH_ARGS)
+	$(PY) -m tests.bench.data $(BENCH_ARGS)
+
 .PHONY: bench-sched
 bench-sched: engine  ## Measure the core: commands applied and tasks planned per second
 	$(PY) -m tests.bench.bench_sched
