@@ -35,6 +35,10 @@ class Reset(Exception):
     """The changes cannot be sent, so the client must read everything again."""
 
 
+class _NotInArchive(Reset):
+    pass
+
+
 class ChangeReader:
     """Encodes each event once for all subscribers. `archived` returns a state with the job that has this id."""
 
@@ -57,7 +61,12 @@ class ChangeReader:
             if after < self.changes.known_after:
                 raise Reset(f"this master knows only the changes after revision {self.changes.known_after}")
             revision = self._machine.state.revision
-            events = await self._events(await self._keys(topics, after, archived), archived, after, projects)
+            try:
+                events = await self._events(await self._keys(topics, after, archived), archived, after, projects)
+            except _NotInArchive:
+                if revision == self._machine.state.revision:
+                    raise
+                continue  # the job may have been deleted during this pass
             if revision == self._machine.state.revision and after >= self.changes.known_after:
                 return revision, events
         raise Reset("the state changes faster than it can be sent")
@@ -141,7 +150,7 @@ class ChangeReader:
             return self._machine.state
         key = (job_id, self.changes.of_job(0, job_id))
         if (state := archived.get(key) or await self._archived(job_id)) is None:
-            raise Reset(f"job {job_id} is not in the archive of this master")
+            raise _NotInArchive(f"job {job_id} is not in the archive of this master")
         return archived.setdefault(key, state)
 
 
