@@ -33,3 +33,7 @@ def size(number: int) -> str:
             return f"{value:.3g} {unit}" if value < 1000 else f"{value:.0f} {unit}"
         value /= 1024
     return f"{value:.3g} TiB"
+
+
+def known_size(number: int | None) -> str:
+    return "unknown" if number is None else size(number)

@@ -18,7 +18,7 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     assert json.loads(shown.stdout)["slots_max"] == 1
     cluster.cli("project", "set", "team", "--tasks", "50", check=True)
     row = next(line for line in cluster.cli("project", "list", check=True).stdout.splitlines() if "team" in line)
-    assert row.split() == ["team", "3", "0", "1", "0", "50", "0", "1"], "options that are not given are unchanged"
+    assert row.split()[:8] == ["team", "3", "0", "1", "0", "50", "0", "1"], "options that are not given are unchanged"
 
     file = tmp_path / "job.toml"
     file.write_text('argv = ["sleep", "600"]\ncount = 20\nproject = "team"\n')

@@ -69,6 +69,16 @@ CASES: list[tuple[str, Series, Series]] = [
     ("TasksFailing ticket", attempts(89, 11), attempts(91, 9)),
     ("TasksFailing ticket", attempts(0, 11) | {"at": 21}, attempts(0, 9) | {"at": 21}),
     ("ScheduleLate page", {"schedule_late_seconds": 121}, {"schedule_late_seconds": 119}),
+    (
+        "DataAtRisk ticket",
+        {'data_blobs_at_risk state="degraded"': 1},
+        {'data_blobs_at_risk state="degraded"': "0x12 9x4"},
+    ),
+    (
+        "DataAtRisk page",
+        {'data_blobs_at_risk state="lost"': "0x14 1 1"},
+        {'data_blobs_at_risk state="lost"': "0x15 1"},
+    ),
     ("MetadataBehind ticket", {"metadata_available": 0}, {"metadata_available": "1x6 0x10"}),
     ("MetadataBehind ticket", {"metadata_lag_revisions": 10_001}, {"metadata_lag_revisions": 9_999}),
     ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),

@@ -314,6 +314,7 @@ class Recorder:
             self.run_step(step)
         self.use_archive()
         self.use_tokens()
+        self.propose(SetProject("large", data_bytes_max=1 << 40))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
             self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))

@@ -12,7 +12,7 @@ from tiflow.cli.names import EXECUTOR
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.cli.several import for_each, for_each_titled
-from tiflow.terminal import size
+from tiflow.terminal import known_size, size
 
 if TYPE_CHECKING:
     from tiflow.spec.attempts import PlacedTask
@@ -42,7 +42,7 @@ def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
 def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     """List executors, including those that are gone.
 
-    -o wide adds addresses, all resources, and the labels that executors set by themselves.
+    -o wide adds addresses, all resources, the size of stored data, and the labels that executors set by themselves.
 
     \b
     Examples:
@@ -67,11 +67,18 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     ]
     used = sum(2 + max(len(str(cell)) for cell in column) for column in zip(headers, *rows, strict=True))
     room = max(WIDTH - used, LABEL_CHARS_MIN)
-    wide = ("ADDRESS", "RESOURCES", "REGISTERED")
+    wide = ("ADDRESS", "RESOURCES", "DATA", "REGISTERED")
     print_table(
         (*headers, *wide, "LABELS"),
         [
-            (*row, one.address, _other_resources(one), when(one.registered_at_ms), _cut(_labels(one) or "-", room))
+            (
+                *row,
+                one.address,
+                _other_resources(one),
+                known_size(one.data_bytes),
+                when(one.registered_at_ms),
+                _cut(_labels(one) or "-", room),
+            )
             for row, one in zip(rows, executors, strict=True)
         ],
         wide=wide,
@@ -187,6 +194,7 @@ def _fields(info: "ExecutorInfo") -> list[tuple[str, object]]:
         ("address", info.address),
         ("tasks", f"{info.running} on {info.slots} slot{'s' * (info.slots != 1)}"),
         *resources,
+        ("data", known_size(info.data_bytes) if is_up else ""),
         ("failed attempts", failed),
         ("crashes", f"{info.failures}, last: {info.failure}" if info.failures else ""),
         ("lease", lease if is_up else ""),

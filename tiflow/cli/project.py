@@ -9,6 +9,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.names import PROJECT
 from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.several import Deleted, for_each
+from tiflow.terminal import known_size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ProjectInfo
@@ -37,22 +38,31 @@ def project() -> None:
 @click.option(
     "--weight", type=click.IntRange(1, 1_000), metavar="W", help="Weight of its share of the slots. Default: 1."
 )
+@click.option(
+    "--data-max",
+    metavar="SIZE",
+    help="Maximum size of its large values, items and files, such as 100GiB. 0: data.quota of the masters.",
+)
 def set_(
     name: str,
     slots: int | None,
     tasks: int | None,
     jobs: int | None,
     weight: int | None,
+    data_max: str | None,
 ) -> None:
     """Create or change a project. Options that are not given keep their values.
 
-    Jobs that would exceed --tasks or --jobs are refused. Projects that compete for slots at the same priority get
-    them in proportion to their weights.
+    Jobs that would exceed --tasks, --jobs or --data-max are refused. Projects that compete for slots at the same
+    priority get them in proportion to their weights.
 
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
     """
-    info = connect().projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight)
+    from tiflow.values import parse_bytes
+
+    size_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
+    info = connect().projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=size_bytes)
     _show([info], info)
 
 
@@ -102,7 +112,18 @@ def _show(projects: "list[ProjectInfo]", value: object) -> None:
     if print_data(value):
         return
     print_table(
-        ("NAME", "WEIGHT", "RUNNING", "MAX RUNNING", "WAITING", "MAX WAITING", "JOBS", "MAX JOBS"),
+        (
+            "NAME",
+            "WEIGHT",
+            "RUNNING",
+            "MAX RUNNING",
+            "WAITING",
+            "MAX WAITING",
+            "JOBS",
+            "MAX JOBS",
+            "DATA",
+            "MAX DATA",
+        ),
         [
             (
                 one.name,
@@ -113,6 +134,8 @@ def _show(projects: "list[ProjectInfo]", value: object) -> None:
                 one.tasks_max or "-",
                 one.jobs,
                 one.jobs_max or "-",
+                known_size(one.data_bytes),
+                known_size(one.data_quota_bytes or one.data_bytes_max or None),
             )
             for one in projects
         ],

@@ -12,7 +12,7 @@ from tiflow.cli.names import MASTER
 from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
 from tiflow.spec.health import diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
-from tiflow.terminal import size
+from tiflow.terminal import known_size, size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -96,7 +96,7 @@ raft.add_command(log)
 
 
 HEADERS = ("NAME", "ADDRESS", "ROLE", "TERM", "LEADER", "LAG", "DISK", "CONTACT")
-WIDE = ("COMMIT", "APPLIED", "MATCH", "LOG", "SNAPSHOT", "CLOCK", "VERSION")
+WIDE = ("COMMIT", "APPLIED", "MATCH", "LOG", "DATA", "SNAPSHOT", "CLOCK", "VERSION")
 
 
 def print_masters(masters: Sequence["MasterInfo"]) -> None:
@@ -127,5 +127,6 @@ def _cells(master: "MasterInfo", masters: Sequence["MasterInfo"]) -> dict[str, o
         "COMMIT": master.commit_index,
         "APPLIED": master.applied_index,
         "LOG": size(master.log_bytes),
+        "DATA": known_size(master.data_bytes),
         "VERSION": master.version,
     }

@@ -5,6 +5,7 @@ from tiflow.errors import NotFound
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.views import ProjectInfo
+from tiflow.values import parse_bytes
 
 
 class Projects:
@@ -26,6 +27,7 @@ class Projects:
         tasks: int | None = None,
         jobs: int | None = None,
         weight: int | None = None,
+        data_max: int | str | None = None,
     ) -> ProjectInfo:
         """Create or change a project. Arguments that are None do not change.
 
@@ -35,13 +37,19 @@ class Projects:
             tasks: Quota of waiting tasks. A job that would exceed it is refused. 0 means unlimited.
             jobs: Quota of jobs that have not ended. A job that would exceed it is refused. 0 means unlimited.
             weight: Share of the slots relative to other projects, between 1 and 1000.
+            data_max: Quota of large values, items and files, in bytes or as a text such as ``"100GiB"``. Data that
+                would exceed it is refused. 0 means ``data.quota`` of the masters.
 
         Raises:
             InvalidArgument: An argument is invalid. The message names the argument, its value and the remedy.
         """
         for key, value in (("slots", slots), ("tasks", tasks), ("jobs", jobs), ("weight", weight)):
             check_type(key, value, int | None)
-        request = api.SetProject(name=name, slots_max=slots, tasks_max=tasks, jobs_max=jobs, weight=weight)
+        check_type("data_max", data_max, int | str | None)
+        size_bytes = None if data_max is None else parse_bytes(str(data_max), "data_max", minimum=0)
+        request = api.SetProject(
+            name=name, slots_max=slots, tasks_max=tasks, jobs_max=jobs, weight=weight, data_bytes_max=size_bytes
+        )
         return self._masters.call(request)
 
     def list(self) -> tuple[ProjectInfo, ...]:

@@ -276,7 +276,7 @@ async def _serve(
             from tiflow.exec.monitoring import Monitoring  # only now, because the HTTP server needs memory
 
             await stack.enter_async_context(
-                Monitoring(runner, session, monitor, data_dir).served(config.http_addr, tls)
+                Monitoring(runner, session, monitor, data_dir, blobs.holder).served(config.http_addr, tls)
             )
         background = [asyncio.create_task(monitor.run()), asyncio.create_task(bounds.run())]
         background += map(asyncio.create_task, (expiry.warn(tls), blobs.holder.run(), task_files.run()))

@@ -16,6 +16,7 @@ from tiflow.log import dropped_lines
 from tiflow.metrics import Page, ProcessMetrics
 from tiflow.rpc import expiry
 from tiflow.rpc.tls import Tls
+from tiflow.store.holder import Holder
 from tiflow.web.monitoring import health_routes, metrics_route
 from tiflow.web.server import WebServer, listen
 
@@ -23,7 +24,8 @@ CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
 
 
 class Monitoring:
-    def __init__(self, runner: Runner, session: Session, disk: DiskMonitor, data_dir: str) -> None:
+    def __init__(self, runner: Runner, session: Session, disk: DiskMonitor, data_dir: str, holder: Holder) -> None:
+        self._holder = holder
         self._runner = runner
         self._agent = runner.agent
         self._session = session
@@ -72,6 +74,11 @@ class Monitoring:
             page.gauge("tiflow_executor_disk_free_bytes", "Free space in the data directory", free)
         if self._disk.logs_bytes is not None:
             page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._disk.logs_bytes)
+        page.gauge(
+            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes()
+        )
+        fetched_bytes = self._holder.fetched_bytes
+        page.counter("tiflow_executor_data_fetched_bytes_total", "Data from executors and masters", fetched_bytes)
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         self._process.write(page)
         expiry.write_metrics(page, tls)

@@ -89,6 +89,7 @@ class ClusterService:
         upgrade_timer: UpgradeTimer,
         activity: Activity,
         identity: Identity,
+        data_bytes: Callable[[], int],
     ) -> None:
         self._name = name
         self._jobs = jobs
@@ -104,6 +105,7 @@ class ClusterService:
         self._clocks = clocks
         self._storage = storage
         self._identity = identity
+        self._data_bytes = data_bytes
         self._activity = activity
         self._names = {member.address: member.name for member in members}  #: as each has last reported its own
         self.upgrade = Upgrade(raft, machine, proposer, upgrade_timer, self.ask_masters)
@@ -202,10 +204,13 @@ class ClusterService:
         leader = self._jobs.leader
         await self._proposer.propose(changed(await self._jobs.read(), request))
         leader.wake()
-        return project_info(self._jobs.state, request.name)
+        return project_info(self._jobs.state, request.name, leader.blobs)
 
     async def list_projects(self, request: api.ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
-        return [one for one in list_projects(await self._jobs.read()) if caller.principal.sees(one.name)]
+        state, leader = await self._jobs.read(), self._jobs.reading_leader
+        return [
+            one for one in list_projects(state, leader.blobs if leader else None) if caller.principal.sees(one.name)
+        ]
 
     async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
         await self._proposer.propose(DeleteProject(request.name))
@@ -218,11 +223,13 @@ class ClusterService:
         leader = self._jobs.reading_leader
         sessions, now_ms = (leader.sessions, self._proposer.now_ms()) if leader else ({}, state.now_ms)
         ages_ms, failed = leader.lease_ages_ms() if leader else {}, self._activity.failures(self._clocks.own.now_ms())
+        census = leader.blobs.census if leader and leader.blobs else None
         return [
             replace(
                 executor_info(state, executor, sessions.get(executor.uid), now_ms),
                 lease_age_ms=ages_ms.get(executor.uid),
                 failed_last_hour=failed[executor.uid],
+                data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
             )
             async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
         ]
@@ -272,6 +279,7 @@ class ClusterService:
             restoring=self._jobs.restoring,
             format=FORMAT,
             auth=self._identity.auth,
+            data_bytes=self._data_bytes(),
             leaders=tuple(self._raft.leaders),
             finalize_in_ms=self.upgrade.timer.left_ms(),
             clock_at_ms=self._clocks.own.now_ms(),

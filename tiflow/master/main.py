@@ -329,6 +329,7 @@ class _Master:
         leader.blobs = Keeper(
             leader, lambda: self.machine.state, self.config.data, self.addresses, self.channels, ticket
         )
+        leader.placing.holders = leader.blobs.catalog.holders
         self.service.set_leader(leader, archive)
         tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]
         tasks += map(asyncio.create_task, (self.upgrade.run(), leader.blobs.run()))
@@ -369,6 +370,7 @@ class _Master:
             upgrade_timer=self.upgrade_timer,
             activity=self.monitoring.activity,
             identity=self.identity,
+            data_bytes=self.holder.store.size_bytes,
         )
         self.upgrade = cluster.upgrade
         others = [member for member in self.members if member.address != self.config.advertise_addr]

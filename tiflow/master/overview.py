@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.job_list import list_jobs
 from tiflow.master.leader import Leader
@@ -21,8 +22,9 @@ from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
+from tiflow.values import show_size
 
-STATES = ("gone", "unhealthy", "blocked", "failed", "failing", "waiting")
+STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
@@ -49,7 +51,9 @@ class OverviewService:
         sessions = leader.sessions if leader else {}
         principal = caller.principal
         failed, warning = await self._failed_jobs(state, now_ms, principal)
+        risks = leader.blobs.census.overdue if leader and leader.blobs else ()
         problems = (
+            *(_data_problem(one) for one in risks if principal.sees(one.project)),
             *failed,
             *await self._active_jobs(state, now_ms, principal),
             *await _executors(state, leader, now_ms),
@@ -112,6 +116,14 @@ def _end_ms(job: JobInfo) -> int:
 
 def _failures(job: JobInfo) -> str:
     return "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
+
+
+def _data_problem(risk: Risk) -> Problem:
+    size, count = show_size(sum(key.blob.size_bytes for key in risk.keys)), len(risk.keys)
+    what = f"{size} in {count:,} blob{'s' * (count != 1)}"
+    text = "on no executor or master that is running" if risk.state == "lost" else "with too few copies"
+    jobs = ", ".join(risk.jobs)
+    return Problem("data", risk.project, risk.state, f"{what} {text}" + (f"; needed by {jobs}" if jobs else ""))
 
 
 async def _schedules(state: State, principal: Principal) -> list[Problem]:

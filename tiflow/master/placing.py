@@ -15,12 +15,13 @@ from tiflow.master.faults import Faults
 from tiflow.master.leases import SMALL_CLUSTER
 from tiflow.master.orders import Orders
 from tiflow.master.proposer import Proposer
-from tiflow.master.sampling import SAMPLE_MAX, Sampler, run_anywhere, tasks_for_sample
+from tiflow.master.sampling import SAMPLE_MAX, Sampler, near_data, run_anywhere, tasks_for_sample, waiting_groups
 from tiflow.master.session import Session
 from tiflow.master.task_times import TaskTimes
 from tiflow.metrics import Histogram
 from tiflow.sched.commands import PlaceTasks, TaskEvents
 from tiflow.sched.explain import explain
+from tiflow.sched.locality import Holders, no_holders
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Group, Job, group_spec
 from tiflow.sched.plan import first_places, plan
@@ -51,6 +52,7 @@ class Placing:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self.times = TaskTimes()
+        self.holders: Holders = no_holders  #: set by the master
         self._machine = machine
         self._proposer = proposer
         self._sessions = sessions
@@ -95,13 +97,16 @@ class Placing:
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
         tasks = tasks_for_sample(state) if self._is_large else 0
-        if tasks and (sample := self._sampler.targets(state, tasks, now_ms)):
+        keys, holders = self._orders.keys, self.holders
+        if tasks and (
+            sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
+        ):
             share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
-            if places := plan(state, now_ms, sample, share, self._backlog, keys=self._orders.keys):
+            if places := plan(state, now_ms, sample, share, self._backlog, keys=keys, holders=holders):
                 return PlaceTasks(tuple(places))
         began_s = monotonic()
         places = plan(
-            state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks, keys=self._orders.keys
+            state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks, keys=keys, holders=holders
         )
         if self._is_large:
             self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
@@ -174,7 +179,7 @@ class Placing:
 
         def first() -> PlaceTasks:
             new = list(groups)
-            places = first_places(self._machine.state, job, new, self._first_targets(job, new))
+            places = first_places(self._machine.state, job, new, self._first_targets(job, new), self.holders)
             return PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token)
 
         self._place_with(first)
@@ -185,7 +190,8 @@ class Placing:
         tasks = sum(group.count for group in groups)
         if tasks > SAMPLE_MAX or not run_anywhere(group_spec(job, group) for group in groups):
             return {}  # the next plan places them
-        return self._sampler.targets(self._machine.state, tasks, self._proposer.now_ms())
+        near = near_data(self.holders, ((job, group) for group in groups))
+        return self._sampler.targets(self._machine.state, tasks, self._proposer.now_ms(), near)
 
     def place_next(self, ended: TaskEvents) -> None:
         """Place waiting tasks in the slots that these events free, in the same log entry; see `_place_with`."""
@@ -197,7 +203,17 @@ class Placing:
             # the next plan fills the backlogs: a client that sees a result may want to cancel tasks that have not
             # started
             now_ms, targets, ending = self._proposer.now_ms(), self.targets(), {ended.executor: count}
-            places = plan(state, now_ms, targets, count, lambda uid, group: 0, self._looks, ending, self._orders.keys)
+            places = plan(
+                state,
+                now_ms,
+                targets,
+                count,
+                lambda uid, group: 0,
+                self._looks,
+                ending,
+                self._orders.keys,
+                self.holders,
+            )
             return PlaceTasks(tuple(places))
 
         if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports

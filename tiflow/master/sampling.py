@@ -5,6 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from tiflow.master.session import Session
+from tiflow.sched.locality import Holders, preferred, wishes
+from tiflow.sched.model import Group, Job, group_spec
 from tiflow.sched.room import UNLIMITED_UNLESS_GIVEN, room_max
 from tiflow.sched.state import State
 from tiflow.spec.model import Framework, GroupSpec, Millis
@@ -19,26 +21,42 @@ class Sampler:
         self._sessions = sessions
         self._round: Iterator[str] = iter(())  #: uids of the executors that have not had their turn
 
-    def targets(self, state: State, tasks: int, now_ms: Millis) -> dict[str, int]:
-        """Return the targets of a plan for this many tasks. Empty if too few executors have a free slot."""
+    def targets(self, state: State, tasks: int, now_ms: Millis, near: Iterable[str] = ()) -> dict[str, int]:
+        """Return the targets of a plan for this many tasks. Empty if too few executors have a free slot. `near`: uids
+        of executors with the data of the tasks, which join the sample without a turn."""
         found: dict[str, int] = {}
         wanted = min(tasks + SPARE, SAMPLE_MAX)
         for _ in range(len(self._sessions)):
             if (uid := next(self._round, None)) is None:
                 self._round = iter(list(self._sessions))
                 uid = next(self._round)
-            executor = state.executors.get(uid)
-            if executor is None or state.active(uid) >= executor.slots or executor.name in state.drains:
-                continue
-            if (
-                (session := self._sessions.get(uid))
-                and session.takes_tasks
-                and not state.excluded_ms(executor, now_ms)
-            ):
-                found[uid] = room_max(state, executor)
+            if room := self._room(state, uid, now_ms):
+                found[uid] = room
                 if len(found) == wanted:
-                    return found
+                    holders = ((one, room) for one in near if (room := self._room(state, one, now_ms)))
+                    return found | dict(islice(holders, 2 * SAMPLE_MAX))
         return {}
+
+    def _room(self, state: State, uid: str, now_ms: Millis) -> int:
+        """Return the target of an executor; 0 if it has no free slot for tasks."""
+        executor, session = state.executors.get(uid), self._sessions.get(uid)
+        if executor is None or state.active(uid) >= executor.slots or executor.name in state.drains:
+            return 0
+        is_able = session is not None and session.takes_tasks and not state.excluded_ms(executor, now_ms)
+        return room_max(state, executor) if is_able else 0
+
+
+def near_data(holders: Holders, groups: Iterable[tuple[Job, Group]]) -> Iterator[str]:
+    """Yield the uids of executors that have the data of the next new tasks of the first of these groups."""
+    with_data = ((job, group, spec) for job, group in groups if (spec := group_spec(job, group)).attachments)
+    for job, group, spec in islice(with_data, SAMPLE_MAX):
+        tasks = range(group.cursor, group.count)[:SAMPLE_MAX]
+        yield from preferred(wishes(holders, job.spec.project, spec.attachments, [tasks]))
+
+
+def waiting_groups(state: State) -> Iterator[tuple[Job, Group]]:
+    for uid, names in state.waiting.items():
+        yield from ((state.jobs[state.job_ids[uid]], state.groups[uid, name]) for name in names)
 
 
 def run_anywhere(specs: Iterable[GroupSpec]) -> bool:

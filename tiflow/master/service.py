@@ -20,7 +20,7 @@ from tiflow.master.session import preparations
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.task_list import get_grid
-from tiflow.master.views import check_task, first_error, job_info
+from tiflow.master.views import check_task, data_bytes, first_error, job_info
 from tiflow.master.wait_reasons import Reason, WaitReasons
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
@@ -183,6 +183,7 @@ class Service(StateReader):
             error=error,
             waiting=tuple(waiting),
             members=tuple(members),
+            data_bytes=data_bytes(job, groups),
             spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
         )
 

@@ -52,6 +52,12 @@ def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
     )
 
 
+def data_bytes(job: Job, groups: Iterable[Group]) -> int:
+    """Return the size of the blobs of a job. Of a pool, only the calls that it still has count."""
+    specs = (*job.spec.groups, *(group.spec for group in groups if group.spec))
+    return sum(blob.size_bytes for blob in {one.blob for spec in specs for one in spec.attachments})
+
+
 def _progress(group: Group) -> GroupProgress:
     return GroupProgress(
         name=group.name,

@@ -476,6 +476,7 @@ class SetProject(Request[ProjectInfo], frozen=True):
     tasks_max: Count | None = None
     jobs_max: Count | None = None
     weight: Count | None = None
+    data_bytes_max: Count | None = None  #: quota; 0: `data.quota` of the masters
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):

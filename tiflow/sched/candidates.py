@@ -178,6 +178,7 @@ class Candidates:
         self._zones: dict[tuple[Constraint, str], dict[str | None, _RoomHeap]] = {}
         self._by_label: dict[str, dict[str | None, list[int]]] = {}
         self._matched: dict[tuple[Selector, ...], list[int]] = {}
+        self._matched_uids: dict[tuple[Selector, ...], dict[str, int]] = {}
 
     @property
     def finished(self) -> bool:
@@ -197,6 +198,16 @@ class Candidates:
             _spread(demand, count, zones, shares)
         else:
             self._heap_for(demand.constraint).allocate(demand, count, shares)
+        return [(self._rooms[i].executor, share) for i, share in shares.items()]
+
+    def allocate_among(self, uids: Iterable[str], demand: Demand, count: int) -> list[tuple[Executor, int]]:
+        """Like `allocate`, on those of these executors that fit. Tasks are not spread over zones."""
+        constraint, shares = demand.constraint, dict[int, int]()
+        if (known := self._matched_uids.get(constraint.selectors)) is None:
+            known = {self._rooms[i].executor.uid: i for i in self._matching(constraint)}
+            self._matched_uids[constraint.selectors] = known
+        positions = (known[uid] for uid in uids if uid in known)
+        _RoomHeap.among(self._rooms, positions, constraint).allocate(demand, count, shares)
         return [(self._rooms[i].executor, share) for i, share in shares.items()]
 
     def reserve(self, demand: Demand, count: int) -> None:

@@ -220,6 +220,7 @@ class SetProject(Record, frozen=True, tag=14):
     tasks_max: Quota = 0
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
+    data_bytes_max: Annotated[int, Between(0, 1 << 50), Since(5)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):

@@ -280,6 +280,8 @@ class Project(Record, frozen=True):
     jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
+    #: needed blobs, without copies; the leader enforces it. 0: `data.quota` of the masters
+    data_bytes_max: Annotated[int, Since(5)] = 0
 
 
 class ArchivedJob(Record, frozen=True):

@@ -7,7 +7,7 @@ The plan first fills all slots, then the backlogs, in the same order: jobs with 
 priority, projects get slots according to their weights, including the slots that they already use; the jobs of a
 project share evenly, so that a job with a million tasks does not delay a job with one. Within a job, the groups are
 placed in order, and retries before new tasks. Each range of tasks is distributed evenly over the suitable executors,
-starting with the one with the most free slots.
+starting with the one with the most free slots; tasks with large data prefer its holders, see `locality`.
 
 A task that may run long (it is slow, or was never measured) is not placed in a backlog: it needs a free slot. But the
 backlogs of short tasks are refilled by each plan, so there might never be one. So while a job with such tasks has
@@ -17,6 +17,7 @@ lower priority; their slots become free after about 100 ms. No backlog is placed
 
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import accumulate, islice
 from typing import TypeAlias
@@ -36,6 +37,7 @@ from tiflow.sched.candidates import (
     workers_by_kind,
 )
 from tiflow.sched.commands import Place
+from tiflow.sched.locality import Holders, Share, Wish, allocate_near, no_holders, wishes
 from tiflow.sched.lost_tasks import LostTasks
 from tiflow.sched.model import Executor, Group, Job, Retry, group_spec
 from tiflow.sched.parking import PlanParking, rotated
@@ -62,6 +64,7 @@ def plan(
     looks: Looks | None = None,
     ending: Mapping[str, int] = NOTHING_ENDS,
     keys: Container[str] | None = None,
+    holders: Holders = no_holders,
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
@@ -82,33 +85,43 @@ def plan(
             the same object to each plan, and plan again while `looks.cut` is set. None: unlimited.
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
         keys: See `missing_secret`.
+        holders: Where the data of tasks is.
     """
-    planner = _Planner(state, now_ms, targets, budget, no_backlog_for_members(state, depth), looks, ending, keys)
+    depth = no_backlog_for_members(state, depth)
+    planner = _Planner(state, now_ms, targets, budget, depth, looks, ending, keys, holders)
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
     return planner.places()
 
 
-def first_places(state: State, job: Job, groups: Iterable[Group], targets: Mapping[str, int]) -> tuple[Place, ...]:
+def first_places(
+    state: State, job: Job, groups: Iterable[Group], targets: Mapping[str, int], holders: Holders = no_holders
+) -> tuple[Place, ...]:
     """Return places in free slots for the first tasks of new groups, so that one log entry can add and place them.
     Empty if other tasks wait, because a plan must decide then.
 
     Args:
         state: The state before the groups are added.
         job: The job of the groups, which may be new, too.
-        targets: See `plan`.
+        targets: See `plan`, also for `holders`.
     """
     if state.waiting:
         return ()
     places: list[Place] = []
-    candidates = Candidates(rooms(state, targets, NOTHING_ENDS), STEPS_MAX)
+    free = rooms(state, targets, NOTHING_ENDS)
+    candidates = Candidates(free, STEPS_MAX)
     for group in groups:
         demand = Demand(state, job, group, 0, {}, long_running=True)
         if group.held or not group.count or not candidates.fits(demand):
             continue
         runs = _Runs(iter([(0, group.count, 1)]))
-        for executor, share in candidates.allocate(demand, runs.available(group.count)):
+        count, found = runs.available(group.count), list[Wish]()
+        if attachments := group_spec(job, group).attachments:
+            count = min(count, sum(room.slots for room in free))  # tasks that must wait get no wish
+            found = wishes(holders, job.spec.project, attachments, [range(count)])
+        shares = allocate_near(candidates, demand, count, found) if found else candidates.allocate(demand, count)
+        for executor, share in shares:
             places += _places(state, group, executor, runs, share)
     return tuple(places)
 
@@ -126,8 +139,9 @@ class _Planner:
         looks: Looks | None,
         ending: Mapping[str, int],
         keys: Container[str] | None,
+        holders: Holders,
     ) -> None:
-        self._keys = keys
+        self._keys, self._holders = keys, holders
         self._state = state
         self._now_ms = now_ms
         self._depth = depth
@@ -265,7 +279,7 @@ class _Planner:
             job = self._state.job_of(uid)
             assert job is not None, f"job {uid} is queued"
             job_tasks = self._by_job[uid] = _JobTasks(
-                self._state, job, self._now_ms, self._depth, self._lost, self._size, self._keys
+                self._state, job, self._now_ms, self._depth, self._lost, self._size, self._keys, self._holders
             )
         return job_tasks
 
@@ -316,8 +330,17 @@ class _GroupTasks:
     """The waiting tasks of a group, and how many of them each executor gets."""
 
     def __init__(
-        self, spec: GroupSpec, group: Group, demand: Demand, runs: "Iterator[_Run]", depth: int, size: _Size
+        self,
+        spec: GroupSpec,
+        group: Group,
+        demand: Demand,
+        runs: "Iterator[_Run]",
+        depth: int,
+        size: _Size,
+        wishes_of: Callable[[Iterable[range]], list[Wish]] | None,
     ) -> None:
+        self._wishes_of = wishes_of  #: None: the tasks have no data
+        self.near: tuple[Share, ...] = ()  #: the shares of the first tasks, in their order; `shares` has the others
         self.group = group
         self.spec = spec
         self._size = size
@@ -337,6 +360,18 @@ class _GroupTasks:
             return 0
         before, pieces = self.allocated, len(self.shares) + self.runs.read
         available = self.runs.available(before + quota) - before
+        if (
+            self._wishes_of
+            and not backlog
+            and not self.shares
+            and available > 0
+            and (found := self._wishes_of(self.runs.peek(before, available)))
+        ):
+            near = allocate_near(candidates, self.demand, available, found)
+            self.near += tuple(near)
+            self.allocated += sum(share for _, share in near)
+            self._size.pieces += len(near)
+            available = 0
         for executor, share in candidates.allocate(self.demand, available) if available > 0 else ():
             _, known = self.shares.get(executor.uid, (executor, 0))
             self.shares[executor.uid] = (executor, known + share)
@@ -357,6 +392,7 @@ class _JobTasks:
         lost: LostTasks,
         size: _Size,
         keys: Container[str] | None,
+        holders: Holders,
     ) -> None:
         self.job = job
         self._state = state
@@ -367,10 +403,11 @@ class _JobTasks:
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
+            near = partial(wishes, holders, job.spec.project, spec.attachments) if spec.attachments else None
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
-                self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size))
+                self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size, near))
             self._groups.append(
-                _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size)
+                _GroupTasks(spec, group, demand, _waiting_runs(state, group, now_ms), group_depth, size, near)
             )
         self._running = sum(group.running - group.blocked for group in state.groups_of(job))
         self.depth = max((tasks.depth for tasks in self._groups), default=0)
@@ -400,7 +437,7 @@ class _JobTasks:
 
     def places(self) -> Iterator[Place]:
         for tasks in self._groups:
-            for executor, share in tasks.shares.values():
+            for executor, share in (*tasks.near, *tasks.shares.values()):
                 yield from _places(self._state, tasks.group, executor, tasks.runs, share)
 
 
@@ -432,6 +469,13 @@ class _Runs:
             self._read = more[::-1] + self._read
             self.read += len(more)
         return min(self._count, wanted)
+
+    def peek(self, skip: int, count: int) -> Iterator[range]:
+        """Yield the ranges of `count` available tasks after the first `skip`."""
+        for start, stop, _ in reversed(self._read):
+            tasks = range(start, stop)[skip : skip + count]
+            skip, count = max(0, skip - (stop - start)), count - len(tasks)
+            yield tasks
 
     def take(self, count: int) -> "_Run":
         """Remove and return the next range, or its first `count` tasks."""

@@ -19,6 +19,7 @@ def set_project(draft: Draft, command: SetProject) -> Project:
         command.jobs_max,
         command.weight,
         mod_revision=draft.state.revision,
+        data_bytes_max=command.data_bytes_max,
     )
     draft.projects[command.name] = project
     return project

@@ -28,6 +28,8 @@ def alerts_of(overview: ClusterOverview) -> tuple[Alert, ...]:
     for state in filter(_PROBLEMS.__contains__, overview.more):
         kind = next(one.kind for one in overview.problems if one.state == state)
         found.append(Alert(WARNING, state, f"there are more {state} {kind}s", f"tiflow {_PROBLEMS[state][2]}{stale}"))
+    for state in filter(overview.more.__contains__, ("lost", "degraded")):
+        found.append(Alert(WARNING, state, f"more projects have {state} data", "tiflow project list"))
     found += _maintenance(overview)
     return tuple(sorted(found, key=lambda alert: (CRITICAL, WARNING, INFO).index(alert.level)))
 
@@ -76,6 +78,9 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
 
 
 def _problem(problem: Problem, option: str) -> Alert:
+    if problem.kind == "data":
+        text = f"data of project {problem.name} is {problem.state}: {problem.reason}"
+        return Alert(WARNING, problem.state, text, "tiflow executor list -o wide")
     verb, command, _ = _PROBLEMS.get(problem.state, (f"is {problem.state}", f"{problem.kind} get", ""))
     text = f"{problem.kind} {problem.name} {verb}: {problem.reason}"
     return Alert(WARNING, problem.state, text, f"tiflow {command} {quote(problem.name)}{option}", problem.at_ms)

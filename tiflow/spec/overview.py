@@ -7,11 +7,13 @@ from tiflow.spec.views import ClusterInfo, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
-    """A job, an executor or a schedule that needs attention."""
+    """A job, an executor, a schedule or the data of a project that needs attention."""
 
-    kind: str  #: job, executor or schedule
-    name: str  #: id of the job, or name of the executor or the schedule
-    state: str  #: one of failed, failing, waiting, unhealthy, gone, and blocked for a schedule that could not start
+    kind: str  #: job, executor, schedule or data
+    name: str  #: id of the job, or name of the executor, the schedule or the project
+    #: failed, failing, waiting, unhealthy or gone; blocked for a schedule that could not start; for data,
+    #: degraded (too few copies) or lost (none)
+    state: str
     reason: str  #: details
     at_ms: Millis | None = None  #: end of a failed job or gone executor; submission of another job; time of the run
 

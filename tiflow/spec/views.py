@@ -89,6 +89,7 @@ class JobInfo(Struct, frozen=True):
     result_rows: int = 0  #: number of recorded ends of tasks, as returned by `Client.history`
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
+    data_bytes: int | None = None  #: size of its large values, items and files; only from `Client.get`
 
     @property
     def long_running(self) -> bool:
@@ -219,7 +220,7 @@ class Explanation(Struct, frozen=True):
 
 
 class ProjectInfo(Struct, frozen=True):
-    """The quotas of a project and their usage. A quota of 0 means unlimited."""
+    """The quotas of a project and their usage. A quota of tasks or jobs of 0 means unlimited."""
 
     name: str  #: name of the project
     slots_max: int  #: quota of tasks that run at the same time
@@ -229,6 +230,10 @@ class ProjectInfo(Struct, frozen=True):
     running: int  #: tasks that are placed on an executor or running
     waiting: int  #: waiting tasks
     jobs: int  #: jobs that have not ended
+    data_bytes_max: int = 0  #: its own quota of data; 0 if it has that of the masters, ``data.quota``
+    data_quota_bytes: int | None = None  #: the quota of data that applies; None without a leader
+    #: data that its unfinished jobs, schedules and clients need, without copies; None if unknown
+    data_bytes: int | None = None
 
 
 class RunInfo(Struct, frozen=True):
@@ -355,6 +360,7 @@ class ExecutorInfo(Struct, frozen=True):
     lease_age_ms: Millis | None = None  #: time since its lease was renewed; None if unknown
     #: attempts that failed there in the last hour, as far as the master has seen them; None if unknown
     failed_last_hour: int | None = None
+    data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
 
 
 class PeerInfo(Struct, frozen=True):
@@ -404,6 +410,7 @@ class MasterInfo(Struct, frozen=True):
     finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
     #: "required"; "insecure"; until `tiflow cluster require-auth`, "optional" or "old certificate"
     auth: str = ""
+    data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
     leaders: tuple[tuple[int, str, Millis], ...] = ()  #: (term, name, time) of the last leaders that it has followed
     leader_contact_ms: Millis | None = None  #: time since it heard from a leader; None if unknown
 

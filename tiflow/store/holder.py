@@ -69,6 +69,7 @@ class Holder:
         self._series = ""  #: "": the leader knows nothing of this store
         self._reporting = asyncio.Lock()  # one at a time, so that orders are older than the next report
         self._is_leaving = False
+        self.fetched_bytes = 0  #: from other holders, since the start
 
     async def expect_blobs(self, request: api.ExpectBlobs) -> None:
         await self.expect(request.project, request.blobs)
@@ -118,6 +119,7 @@ class Holder:
                 raise Unavailable(f"{source.address} has sent other data")
             if not parts[0].data and blobs[0].size_bytes:
                 raise Unavailable(f"{source.address} has sent no data")
+            self.fetched_bytes += sum(len(part.data) for part in parts)
             try:
                 await self.store.write(project, parts)
             except DamagedBlob:

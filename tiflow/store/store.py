@@ -65,6 +65,10 @@ class Store:
         arrival = self._arrivals.get(key)
         return key.blob.size_bytes if key in self.blobs else arrival.file.offset if arrival else 0
 
+    def size_bytes(self) -> int:
+        """Return the size of the complete blobs."""
+        return sum(key.blob.size_bytes for key in self.blobs)
+
     async def lacks_bytes(self, keys: Iterable[Key] = ()) -> int:
         """Return how much disk space must be freed for the blobs that are arriving, and for these."""
         room_bytes = await self._run(self._files.room_bytes)

@@ -141,7 +141,7 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     state.usage = {str(number): Usage(1, 1) for number in range(state.limits.projects_max)}
     leases.begin_term(state, 0.0)
     sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
-    leader = SimpleNamespace(sessions=sessions, wall_ms=int, lease_age_s=lambda: leases.age_s(3.0))
+    leader = SimpleNamespace(sessions=sessions, blobs=None, wall_ms=int, lease_age_s=lambda: leases.age_s(3.0))
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
     service = SimpleNamespace(leader=leader)
     feed = SimpleNamespace(subscribers=0, resets=0)

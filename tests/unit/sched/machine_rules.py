@@ -286,9 +286,10 @@ class Rules(Base):
         tasks=st.sampled_from([0, 0, 9]),
         jobs=st.sampled_from([0, 0, 2]),
         weight=st.integers(1, 3),
+        data=st.sampled_from([0, 1 << 40]),
     )
-    def set_project(self, name: str, slots: int, tasks: int, jobs: int, weight: int) -> None:
-        self.apply(SetProject(name, slots, tasks, jobs, weight))
+    def set_project(self, name: str, slots: int, tasks: int, jobs: int, weight: int, data: int) -> None:
+        self.apply(SetProject(name, slots, tasks, jobs, weight, data))
 
     @rule(name=projects)
     def delete_project(self, name: str) -> None:

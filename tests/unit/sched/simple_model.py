@@ -173,6 +173,7 @@ class ReferenceModel:
                 self.hold_ms = min(self.hold_ms, command.left_ms)
             case SetProject():
                 self.projects[command.name] = command
+                assert reply.value.data_bytes_max == command.data_bytes_max
             case DeleteProject():
                 assert command.name == "default" or not self.usage(command.name)[0]
                 self.projects.pop(command.name)

@@ -104,6 +104,7 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("type", info.type),
             ("project", info.project if info.project != "default" else ""),
             ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
+            ("data", size(info.data_bytes) if info.data_bytes else ""),
             ("submitted", when(info.submitted_at_ms)),
             ("started", when(info.started_at_ms)),
             ("ended", when(info.ended_at_ms)),

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
+from tiflow.spec.model import Blob
 from tiflow.values import show_size
 
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
@@ -24,6 +25,7 @@ class Entry(Struct, gc=False):
     leases: int = 0
     is_needed: bool = False  #: it may be true for longer than that, never for shorter
     is_scheduled: bool = False  #: whether a schedule needs it
+    was_stored: bool = False  #: whether a holder has ever reported it
     spare_until_ms: int = 0
     #: the archived jobs for which it is spare; None: they are not all known, so only the time counts
     spare_for: set[int] | None = field(default_factory=set)
@@ -93,7 +95,7 @@ class Catalog:
             raise ResourceExhausted(
                 f"project {project} may keep {show_size(quota_bytes)} of data in the cluster; it has "
                 f"{show_size(used_bytes)}, and this needs {show_size(more_bytes)} more; delete handles, wait for "
-                "jobs to end, or raise data.quota of the masters"
+                f"jobs to end, or raise the quota with `tiflow project set {project} --data-max SIZE`"
             )
 
     # ---- what is needed
@@ -140,6 +142,10 @@ class Catalog:
 
     # ---- holders
 
+    def holders(self, project: str, blob: Blob) -> Collection[str]:
+        entry = self.entries.get(Key(project, blob))
+        return entry.holders if entry else ()
+
     def begin_stock(self, holder: str, series: str, machine: str, now_s: float) -> Stock:
         self.forget_stock(holder)
         stock = self.stocks[holder] = Stock(series, machine, now_s)
@@ -156,6 +162,7 @@ class Catalog:
             entry.spare_until_ms, entry.spare_for = spare_until_ms, None
         if holder not in entry.holders:
             entry.holders.add(holder)
+            entry.was_stored = True
             stock.keys.add(key)
             stock.size_bytes += key.blob.size_bytes
 

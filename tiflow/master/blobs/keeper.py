@@ -14,6 +14,7 @@ import structlog
 from tiflow.config.master import DataConfig
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError
 from tiflow.master.blobs.catalog import Catalog, Entry
+from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.slices import in_slices
 from tiflow.rpc import api
@@ -55,6 +56,7 @@ class Keeper:
         ticket: Callable[..., bytes],
     ) -> None:
         self.catalog = Catalog()
+        self.census = Census(self.catalog)
         self.masters = masters
         self._leader, self._state, self._config = leader, state, config
         self._channels, self._ticket = channels, ticket
@@ -257,8 +259,11 @@ class Keeper:
             for holder in [id for id, stock in catalog.stocks.items() if stock.seen_s < began_s - FORGET_S]:
                 catalog.forget_stock(holder)
                 self._failures.pop(holder, None)
-            if catalog.entries or self._jobs:
+            knows_holders = self.knows_holders
+            if catalog.entries or self._jobs or self.census.has_needs:
                 await self._sweep(began_s)
+            if knows_holders:
+                self.census.note_reports(are_leases_known=began_s > self._settled_s)
 
     async def _sweep(self, began_s: float) -> None:
         catalog, now_ms = self.catalog, self._leader.wall_ms()
@@ -279,6 +284,8 @@ class Keeper:
                     spare.append((now_ms + self._config.keep_ms if key in ended else entry.spare_until_ms, key))
                 elif began_s > max(self._settled_s, entry.touched_s + LINGER_S) and key not in self._copying:
                     catalog.discard(key, entry)
+        await self.census.count(unsafe, used | scheduled, places.live, len(spare), began_s)
+        await self.census.name_jobs(self._state(), self._jobs)
         if began_s > self._settled_s:
             await self._limit_spare(spare)
         if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
@@ -310,7 +317,7 @@ class Keeper:
                 self.catalog.discard(key, self.catalog.entries[key])
 
     def quota_bytes(self, project: str) -> int:
-        return self._config.quota_bytes
+        return self._state().project(project).data_bytes_max or self._config.quota_bytes
 
 
 def _keys(project: str, groups: Iterable[GroupSpec]) -> Iterator[Key]:

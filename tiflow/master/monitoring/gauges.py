@@ -1,8 +1,10 @@
 """The metrics that are read from Raft and from the state at each scrape. Only those of executor groups visit jobs."""
 
 from collections.abc import Mapping, Sequence
+from heapq import nlargest
 from typing import Any
 
+from tiflow.master.blobs.keeper import Keeper
 from tiflow.master.session import Session
 from tiflow.master.slices import in_slices
 from tiflow.master.views import executor_state
@@ -12,6 +14,8 @@ from tiflow.sched.model import JobState
 from tiflow.sched.scaling import Demands
 from tiflow.sched.state import State
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
+
+HOLDERS_SHOWN_MAX = 10  #: executors with the most data
 
 
 def _is_recent(raft: RaftNode, contact_ms: int | None) -> bool:
@@ -102,6 +106,19 @@ async def write_executor_groups(
     ):
         values = {name: getattr(load, field) for name, load in loads.items()}
         page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
+
+
+def write_data(page: Page, state: State, blobs: Keeper) -> None:
+    census, stocks = blobs.census, blobs.catalog.stocks
+    if not census.knows_copies:
+        return
+    page.gauge("tiflow_data_blobs_at_risk", "Needed blobs with too few copies, or none", census.counts, "state")
+    sizes = {("master", address): stocks[address].size_bytes for address in blobs.masters if address in stocks}
+    executors = (one for uid in stocks if (one := state.executors.get(uid)) and one.alive)
+    for executor in nlargest(HOLDERS_SHOWN_MAX, executors, key=lambda one: stocks[one.uid].size_bytes):
+        sizes["executor", executor.name] = stocks[executor.uid].size_bytes
+    page.gauge("tiflow_data_holder_bytes", "Data in the store of a master or an executor", sizes, "kind", "holder")
+    page.gauge("tiflow_data_stored_bytes", "Data in all stores", sum(one.size_bytes for one in stocks.values()))
 
 
 def write_metadata(page: Page, status: Mapping[str, Any]) -> None:

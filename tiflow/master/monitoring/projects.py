@@ -4,6 +4,7 @@ Prometheus' `increase()` misses the first value of a new series. So a project ge
 which shows its counters at 0; until then it counts as "other". Counts never move between labels.
 """
 
+from collections.abc import Callable, Mapping
 from heapq import nlargest
 from typing import Final
 
@@ -73,3 +74,10 @@ class ProjectMetrics:
         running = {name: state.usage_of(name).running for name in self._labeled}
         running[OTHER] = sum(one.running for one in state.usage.values()) - sum(running.values())
         page.gauge("tiflow_tasks_running", "Tasks that are placed or running", running, "project")
+
+    def write_data(self, page: Page, needed_bytes: Mapping[str, int], quota_bytes: Callable[[str], int]) -> None:
+        sizes = {name: needed_bytes.get(name, 0) for name in self._labeled}
+        sizes[OTHER] = sum(needed_bytes.values()) - sum(sizes.values())
+        page.gauge("tiflow_data_bytes", "Data that jobs, schedules and clients need", sizes, "project")
+        quotas = {name: quota_bytes(name) for name in self._labeled}
+        page.gauge("tiflow_data_quota_bytes", "Quota of data", quotas, "project")

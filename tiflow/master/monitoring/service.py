@@ -133,6 +133,10 @@ class Monitoring:
             gauges.write_jobs(page, state, leader.wall_ms())
             gauges.write_executors(page, state, leader.sessions, self._executor_groups)
             page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.lease_age_s())
+        if leader is not None and leader.blobs is not None:
+            gauges.write_data(page, state, leader.blobs)
+            if leader.blobs.census.knows_projects:
+                self._work.projects.write_data(page, leader.blobs.catalog.needed_bytes, leader.blobs.quota_bytes)
         self._write_clocks(page, leader)
         page.counter("tiflow_sessions_opened_total", "Sessions that executors have opened", self.grpc.sessions)
         page.gauge("tiflow_events_subscribers", "Open event streams", self._feed.subscribers)

@@ -48,6 +48,7 @@ serverMaster:
   config: ""
   logLevel: info
   storage:
+    # Also for the data of schedules, and for all data while fewer than two nodes have an executor (docs/storage.md).
     size: 10Gi
     # Empty: global.storageClass, or the default of the cluster; "-": none. Also: accessModes, labels, annotations.
     storageClassName: ""
@@ -133,6 +134,7 @@ executor:
   config: ""
   logLevel: info
   storage:
+    # For logs, results, and the data that clients send with jobs, which is stored twice (docs/storage.md).
     size: 10Gi
     storageClassName: ""
   resources:
@@ -145,7 +147,7 @@ executor:
   # Maximum number of executors that are down for maintenance at the same time.
   maxUnavailable: 1
   podDisruptionBudget: {enabled: true}
-  # Results and logs are on these volumes. Use whenScaled: Delete only with a shared store of results.
+  # Data, results and logs of jobs are on these volumes. Use whenScaled: Delete only with a shared store of results.
   persistentVolumeClaimRetentionPolicy: {}
   updateStrategy: {type: RollingUpdate}
   annotations: {}

@@ -104,6 +104,7 @@ function Details({ one, query }) {
         ${plural(one.running - usedSlots(one), "task")} queued here
       <//>
       ${Object.entries(one.capacity).map(resourceStat)}
+      <${Stat} label="Data" value=${isGone ? "–" : bytes(one.data_bytes)}>of jobs and clients<//>
       <${Stat} label="Attempts failed" value=${number(one.failed_last_hour)}>in the last hour<//>
       <${Stat} label="Lease" value=${isGone ? "–" : duration(one.lease_age_ms)}>since its renewal<//>
     </dl>

@@ -50,6 +50,7 @@ function factsOf(one, leader) {
     contact,
     ["Applied", `${number(one.applied_index)} of ${number(one.last_index)}`],
     ["Log", bytes(one.log_bytes)],
+    ["Data", bytes(one.data_bytes)],
     ["Snapshot", one.snapshot_age_s === null ? "none yet" : `${duration(1000 * one.snapshot_age_s, true)} ago`],
     ["Disk", html`<${Disk} state=${one.disk} freeBytes=${one.disk_free_bytes} />`],
     ["Version", one.version],

@@ -41,7 +41,8 @@ function Problem({ kind, name, state, reason, at_ms }) {
   const answer = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {});
   const verb = kind === "job" ? "Explain" : "Inspect";
   const tab = hasErrors ? "errors" : "";
-  const target = kind === "schedule" ? href("schedules", "", { q: name }) : href(`${kind}s`, name, { tab });
+  const lists = { schedule: href("schedules", "", { q: name }), data: href("projects") };
+  const target = lists[kind] ?? href(`${kind}s`, name, { tab });
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
     <${Reason} kind=${kind} state=${state} reason=${reason} error=${answer.data?.errors[0]} />
@@ -52,7 +53,8 @@ function Problem({ kind, name, state, reason, at_ms }) {
 
 /** A link to all that have a problem of this state. */
 function More({ state }) {
-  const page = { gone: "executors", unhealthy: "executors", blocked: "schedules" }[state] ?? "jobs";
+  const ofData = { lost: "projects", degraded: "projects" };
+  const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
   const target = href(page, "", { state: { failing: "running", blocked: "" }[state] ?? state });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }

@@ -3,7 +3,7 @@ import { html } from "../vendor/preact.js";
 import { pathOf, send, useData } from "../api.js";
 import { Action, confirm } from "../confirm.js";
 import { paged, unseen } from "../controls.js";
-import { number, percent, plural, sum } from "../format.js";
+import { bytes, number, percent, plural, sum } from "../format.js";
 import { href } from "../route.js";
 import { Empty, Heading, Meter, Name, Table, loaded } from "../ui.js";
 
@@ -40,6 +40,9 @@ const edit = (project) =>
 const ofQuota = (used, quota) =>
   html`${number(used)}${quota > 0 && html`<span class="muted"> of ${number(quota)}</span>`}`;
 
+const dataOf = ({ data_bytes: used, data_quota_bytes: quota }) =>
+  html`${bytes(used)}${quota > 0 && html`<span class="muted"> of ${bytes(quota)}</span>`}`;
+
 const share = (tone, part, total) =>
   html`<${Meter} parts=${{ [tone]: part }} total=${total}>${percent(part, total)}<//>`;
 const weightOf = (project) => (project.running || project.waiting ? project.weight : 0);
@@ -59,6 +62,7 @@ function List({ projects }) {
     ["Running", "w3 number wrap", (one) => ofQuota(one.running, one.slots_max)],
     ["Waiting", "w3 number wrap", (one) => ofQuota(one.waiting, one.tasks_max)],
     ["Jobs", "w2 number wrap wide", (one) => ofQuota(one.jobs, one.jobs_max)],
+    ["Data", "w4 number wrap wide", dataOf],
     ["Weight", "w1 number wide", (one) => one.weight],
     ["Share now", "w4 wide", (one) => share("run", one.running, running)],
     ["Fair share", "w4 wide", (one) => share("off", weightOf(one), weights)],

@@ -111,6 +111,22 @@ groups:
         annotations:
           summary: "A schedule is {{ $value | humanizeDuration }} late."
           runbook_url: docs/runbooks.md#tiflowschedulelate
+      - alert: TiflowDataAtRisk
+        expr: |
+          max(tiflow_data_blobs_at_risk{job="tiflow",state="degraded"}) > 0
+        for: 5m
+        labels: {severity: ticket, job: tiflow}
+        annotations:
+          summary: "Data that jobs or clients need has too few copies."
+          runbook_url: docs/runbooks.md#tiflowdataatrisk
+      - alert: TiflowDataAtRisk
+        expr: |
+          max(tiflow_data_blobs_at_risk{job="tiflow",state="lost"}) > 0
+        for: 1m
+        labels: {severity: page, job: tiflow}
+        annotations:
+          summary: "Data that jobs or clients need is on no executor or master that is running."
+          runbook_url: docs/runbooks.md#tiflowdataatrisk
       - alert: TiflowMetadataBehind
         expr: |
           max(tiflow_metadata_available{job="tiflow"}) == 0 or max(tiflow_metadata_lag_revisions{job="tiflow"}) > 10000
