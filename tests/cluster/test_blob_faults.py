@@ -144,14 +144,18 @@ def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_clus
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
     client = cluster.client()
     (tmp_path / "e1").touch()
-    handle = client.put(DATA)
+    handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
     assert stores.holders(cluster) == ["m1", "e2"]
+    assert client.run(len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S) == 10_000
     assert list(client.map(len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1))) == [len(DATA)] * 4
 
     (tmp_path / "m1").touch()
     with pytest.raises(tiflow.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
         client.put(os.urandom(MIB))
     assert client.run(len, handle) == len(DATA)
+    client.drain("e2")
+    with pytest.raises(tiflow.TaskFailed, match="executor e1 has no room for 3 MiB"):
+        client.run(len, handle, retry=tiflow.RetryPolicy(attempts=1))
 
 
 def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):

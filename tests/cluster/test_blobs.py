@@ -51,7 +51,7 @@ def test_a_large_value_is_stored_once_and_does_not_enter_the_log(cluster: Cluste
     with client.executor() as pool:
         futures = [pool.submit(change, handle, {"n": n, "array": array}, lookup=table) for n in range(20)]
         assert [future.result(LONG_S) for future in futures] == [(1, 2_999_999, str(n)) for n in range(20)]
-        assert len(stores.files(cluster, "e1")) == 2  # the array and the table
+        assert len(stores.files(cluster, "e1", 1_000)) == 2  # the array and the table
 
         assert stores.log_bytes(cluster) - before < 200_000
 

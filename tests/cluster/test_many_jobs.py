@@ -29,6 +29,7 @@ NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSec
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
+NOT_SENT |= {"RefusePlacement"}  # only executors send it
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 
 Ask = Callable[[api.Request[Any]], Any]

@@ -41,7 +41,7 @@ def at_executor(callers: Callers, route: Route, request: api.Request[Any]) -> st
 
 def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
     red, blue = (callers.client(callers.token("submitter", name)) for name in ("red", "blue"))
-    theirs, own = red.put(os.urandom(1_000)), blue.put(os.urandom(1_000))
+    theirs, own = red.put(os.urandom(100_000)), blue.put(os.urandom(100_000))
     (blob,), (own_blob,) = theirs._package.blobs(), own._package.blobs()
     route = blue._masters.call(api.FindBlobs("blue", (own_blob,))).routes[0]
     read = api.ReadBlobs(route.holder, "red", (blob,))

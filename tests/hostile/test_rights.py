@@ -40,7 +40,7 @@ ALLOWED = {
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
     "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
-    "|(Find|Read|Report)Blobs",
+    "|(Find|Read|Report)Blobs|RefusePlacement",
     "metrics": "GetCaller",
     "join": "GetCaller|IssueCertificate",
     "master": ".*",

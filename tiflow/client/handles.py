@@ -18,8 +18,9 @@ from tiflow.values import show_size
 
 T = TypeVar("T")
 
-HANDLE_BYTES_MAX = 400  #: of the part of a value that each call repeats in the log
+HANDLE_BYTES_MAX = 128  #: of the part of a handle that each call repeats in the log
 BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are for its items and its code
+_NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
 
 
 class Handle(packing.Reference, Generic[T]):
@@ -31,6 +32,7 @@ class Handle(packing.Reference, Generic[T]):
 
     def __init__(self, package: Package, upload: Upload) -> None:
         self._package, self._upload = package, upload
+        self._short = package  #: what calls contain
 
     @property
     def size_bytes(self) -> int:
@@ -52,19 +54,21 @@ class Handle(packing.Reference, Generic[T]):
         return f"<tiflow.Handle of {show_size(self.size_bytes)} in project {self._upload.project}>"
 
 
-def put(value: T, upload: Upload) -> Handle[T]:
+def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T]:
     """Add a value to an upload, which the caller must flush. Raises TiflowError."""
     if isinstance(value, Handle):
         raise InvalidArgument(f"value = {value!r}: is in the cluster already; pass the handle to tasks")
     try:
-        package = pickler.pack(value, packing.Writer(upload, "the value", HANDLE_BYTES_MAX))
+        package = pickler.pack(value, packing.Writer(upload, "the value"))
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
         raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
     if package.inputs:
         raise InvalidArgument("the value contains a handle or a future; pass these to tasks without `put`")
-    return Handle(package, upload)
+    handle = Handle[T](package, upload)
+    handle._short = packing.shorten(package, bytes_max, upload, "the value")
+    return handle
 
 
 def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
@@ -98,8 +102,11 @@ class Packed(Struct):
     def encode(self) -> tuple[bytes, list[Blob]]:
         """Wait for the futures, and return the package with its blobs, which are stored after `upload.flush`.
         Raises TiflowError, and the exceptions of the futures."""
-        inputs = [self._checked(self._handle(one))._package for one in self.package.inputs]
-        data, blobs = packing.encode(replace(self.package, inputs=inputs), self.upload)
+        handles = [self._checked(self._handle(one)) for one in self.package.inputs]
+        whole = replace(self.package, inputs=[one._short for one in handles])
+        short = packing.shorten(whole, INLINE_BYTES_MAX, self.upload, "the arguments")
+        packages = (short, whole, *(one._package for one in handles))
+        data, blobs = packing.encode(short), list(dict.fromkeys(blob for one in packages for blob in one.blobs()))
         if len(blobs) > BLOBS_MAX:
             raise InvalidArgument(
                 f"a call may have at most {BLOBS_MAX} large values, got {len(blobs)}; combine them in several steps"
@@ -122,7 +129,9 @@ class Packed(Struct):
         outcome = source.outcome if isinstance(source, InputFuture) else None
         if isinstance(outcome, Handle) and _is_same_place(outcome._upload, self.upload):
             return outcome
-        return of_outcome(outcome, self.upload) if isinstance(outcome, bytes) else put(source.result(), self.upload)
+        if isinstance(outcome, bytes):
+            return of_outcome(outcome, self.upload)
+        return put(source.result(), self.upload, INLINE_BYTES_MAX)
 
     def _checked(self, handle: Handle[Any]) -> Handle[Any]:
         upload = handle._upload
@@ -156,6 +165,7 @@ class Packer:
     ) -> tuple[Packed | bytes, pickler.Pickler]:
         if not (upload := self.upload).is_available:
             return pickler.dump_for_call(value, first)
+        parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
         package, used = pickler.pack_for_call(value, packing.Writer(upload, name), first, parts)
         packed = Packed(package, upload)
         packed.take_results()

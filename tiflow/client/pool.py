@@ -18,7 +18,8 @@ from msgspec.structs import replace
 from tiflow.client.blobs import Blobs
 from tiflow.client.handles import Attachments, Packer
 from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
-from tiflow.client.pool_job import BrokenPool, PoolFuture, PoolJob
+from tiflow.client.pool_future import PoolFuture
+from tiflow.client.pool_job import BrokenPool, PoolJob
 from tiflow.client.shipping import ship
 from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
 from tiflow.client.uploads import Upload

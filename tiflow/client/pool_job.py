@@ -5,9 +5,7 @@ lease. The reader thread follows the job's rows and resolves the futures. Only t
 future, moves it out of the state `pending`. More threads fetch large results.
 """
 
-import math
 import queue
-import sys
 import threading
 import time
 from collections import deque
@@ -19,8 +17,9 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
-from tiflow.client.handles import Attachments, Handle, InputFuture, Packed, Packer, of_outcome, read_outcome
+from tiflow.client.handles import Attachments, Handle, Packed, Packer, of_outcome
 from tiflow.client.own_modules import OwnModules
+from tiflow.client.pool_future import PoolFuture, SentGroup, set_outcome
 from tiflow.client.pool_inputs import Inputs, PendingCall
 from tiflow.client.pool_output import ShownOutput, name_of
 from tiflow.client.uploads import Upload
@@ -79,92 +78,6 @@ class BrokenPool(BrokenExecutor):
     """The job of the pool has failed, or was canceled or deleted, or no master answered for too long."""
 
 
-class PoolFuture(InputFuture):
-    """The future of a call."""
-
-    def __init__(self, job: "PoolJob") -> None:
-        super().__init__()
-        self.job = job
-        self.group: _Group | None = None  #: group of the call; None: not sent yet
-        self.index = 0  #: index in the group
-        self.claimed = False  #: whether a thread has taken over moving it out of `pending`
-        self.withheld = False  #: whether the call must not be sent, because it is being canceled
-        self.wanted = True  #: whether a large result is fetched at once, and not only after `want`
-        self.kept: Kept | None = None  #: location of a large result that is not wanted yet
-        self.occupies_worker = False  #: whether the call counts toward `max_workers`
-
-    def result(self, timeout: float | None = None) -> Any:
-        self._wait(timeout)
-        try:
-            if (error := self.exception(0)) is not None:  # Future ignores an exception whose truth value is false
-                raise error
-            return super().result(0)
-        finally:
-            self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        self._wait(timeout)
-        if self.outcome is not None and self.done():
-            self._fetch_left()
-        return super().exception(0)
-
-    def _fetch_left(self) -> None:
-        """Fetch a result that was left in the cluster. Raises TiflowError."""
-        if isinstance(left := self._result, Handle) and left is self.outcome:
-            fetched = PoolFuture(self.job)
-            _set_outcome(fetched, read_outcome(left))
-            with self._condition:
-                if self._result is left:  # else another thread was faster
-                    self._result, self._exception = fetched._result, fetched._exception
-
-    def _wait(self, timeout: float | None) -> None:
-        """Wait until the future is done or the timeout expires. Ctrl-C interrupts this within `WAIT_S_MAX`."""
-        until_s = math.inf if timeout is None else time.monotonic() + timeout
-        while not self.done() and (left_s := until_s - time.monotonic()) > 0:
-            with suppress(TimeoutError, CancelledError):
-                super().exception(min(left_s, WAIT_S_MAX))
-
-    def cancel(self) -> bool:
-        """Cancel the call. True means that it never runs, which only the leader knows of a call that was sent."""
-        if sys._getframe(1).f_globals.get("__name__") == "asyncio.futures":
-            return self._cancel_unless_running()  # asyncio ignores the answer, and its event loop must not wait
-        return self.cancelled() or bool(self.job.cancel_waiting([self]))
-
-    def stop(self) -> bool:
-        """Cancel the call, and stop it if it is running. Return False if it has ended."""
-        return self._cancel_unless_running() or self.job.stop(self)
-
-    def _cancel_unless_running(self) -> bool:
-        """Cancel the call at once. It may have started without this process knowing it; then it is stopped."""
-        if not super().cancel():
-            return False
-        if self.job.claim(self):
-            self.set_running_or_notify_cancel()  # wakes waiting threads
-            self.job.cancel_call(self)
-        return True
-
-    def want(self) -> None:
-        """Fetch a large result, because it will be read soon."""
-        if not self.wanted:
-            self.job.want(self)
-
-    def abandon(self) -> None:
-        """Cancel the call, because its result will not be read."""
-        if not self._cancel_unless_running() and self.kept is not None:
-            self.stop()
-
-
-class _Group:
-    """Calls that were sent as a group of the job."""
-
-    def __init__(self, name: str, futures: list[PoolFuture], bytes_: int) -> None:
-        self.name = name
-        self.futures = dict(enumerate(futures))  #: index → future, of the calls that are not done
-        self.bytes = bytes_
-        self.added = threading.Event()  #: set when the masters have the group
-        self.started = 0  #: index up to which all calls were placed
-
-
 class PoolJob:
     def __init__(
         self,
@@ -217,7 +130,7 @@ class PoolJob:
         self._staged: dict[PoolFuture, bool] = {}
         self._in_order = 0  #: number of those for which that is true
         self._main = b""  #: definitions of `__main__`
-        self._groups: dict[str, _Group] = {}  #: groups that were sent and not dropped
+        self._groups: dict[str, SentGroup] = {}  #: groups that were sent and not dropped
         self._droppable: list[str] = []  #: groups whose calls are all done
         self._to_cancel: list[tuple[str, int]] = []
         self._number = 0
@@ -547,7 +460,7 @@ class PoolJob:
             names.append(call.name)
         if not futures:
             return None
-        group = _Group(f"g{self._number + 1}", futures, size)
+        group = SentGroup(f"g{self._number + 1}", futures, size)
         if self._output is not None:
             self._output.add_group(group.name, names)
         self._groups[group.name] = group
@@ -669,7 +582,7 @@ class PoolJob:
             if isinstance(outcome, BaseException):
                 future.set_exception(outcome)
             else:
-                _set_outcome(future, outcome)
+                set_outcome(future, outcome)
         except InvalidStateError:
             return  # canceled, or stopped
         self._clean_up(future)
@@ -799,16 +712,6 @@ class PoolJob:
             self._output.close()
         for _ in self._fetchers:
             self._to_fetch.put(None)
-
-
-def _set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
-    try:
-        value = outcome if isinstance(outcome, Handle) else calls.value_of(outcome)
-    except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does
-        future.set_exception(error)
-    else:
-        future.outcome = outcome if future.is_input else None
-        future.set_result(value)
 
 
 def _check_size(call: PendingCall) -> None:

@@ -8,7 +8,6 @@ from functools import lru_cache, partial
 from typing import Any, BinaryIO
 
 import grpc
-import structlog
 from msgspec import Raw
 from msgspec.structs import replace
 
@@ -16,7 +15,7 @@ from tiflow.errors import NoSpace, TiflowError, Unavailable
 from tiflow.exec import layout, outputs
 from tiflow.exec.actions import Assignment
 from tiflow.exec.masters import Masters
-from tiflow.exec.preparing import BetterElsewhere, doing
+from tiflow.exec.preparing import doing
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
@@ -31,10 +30,7 @@ from tiflow.values import show_size
 #: time without progress after which tasks fail: the holders of their data may be restarting
 WAIT_S_MAX = 60.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
-NO_SPACE_PAUSE_S = 2.0
 PAGES_CACHED = 4
-
-log = structlog.get_logger()
 
 
 class Blobs:
@@ -92,12 +88,6 @@ class Blobs:
             with doing(f"fetches {show_size(sum(key.blob.size_bytes for key in keys))}"):
                 await self.fetch(keys)
         except NoSpace as error:
-            log.warning("blobs_not_fetched", throttle="blobs_not_fetched", job=assignment.job_id, reason=str(error))
-            blobs = tuple(key.blob for key in keys if key not in self.store.blobs)[:BLOBS_PER_REQUEST]
-            request = api.FindBlobs(assignment.project, blobs, self.holder.id, assignment.job_uid, assignment.group)
-            await asyncio.sleep(NO_SPACE_PAUSE_S)  # or this executor would get all tasks, because its slots are free
-            if (await self._masters.call(request)).can_run_elsewhere:
-                raise BetterElsewhere from None
             raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
         assignment = replace(assignment, blob_dir=self.store.directory(assignment.project))
         if pages := [one for one in attachments if one.role == "items"]:

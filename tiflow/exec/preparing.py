@@ -10,7 +10,7 @@ from typing import TypeAlias
 import structlog
 from msgspec.structs import replace
 
-from tiflow.errors import TiflowError
+from tiflow.errors import NoSpace, TiflowError
 from tiflow.exec.actions import Assignment
 from tiflow.spec.failures import CannotRun, cut
 from tiflow.spec.model import GroupSpec
@@ -23,11 +23,9 @@ ACTIVITIES_MAX = 100  #: per heartbeat, as in `master.session`
 
 _activities: ContextVar[list[str]] = ContextVar("activities")  #: of the current preparation, the innermost last
 
+NO_LEADER_S = 1.0
+
 log = structlog.get_logger()
-
-
-class BetterElsewhere(Exception):
-    """A step has failed, but would succeed on another executor. The tasks are released without an attempt."""
 
 
 @contextmanager
@@ -47,14 +45,17 @@ def needs_preparation(spec: GroupSpec) -> bool:
 
 class Preparer:
     """Runs `steps` in order for each assignment, and then calls `on_ready` or `on_error(placement, error, final)`,
-    with an empty error after BetterElsewhere."""
+    with an empty error if the tasks are to be released. `refuse` tells the leader that a step has raised NoSpace, and
+    returns whether another executor may have room."""
 
     def __init__(
         self,
         steps: Sequence[Step],
+        refuse: Callable[[int], Awaitable[bool]],
         on_ready: Callable[[Assignment], None],
         on_error: Callable[[int, str, bool], None],
     ) -> None:
+        self._refuse = refuse
         self._steps, self._on_ready, self._on_error = steps, on_ready, on_error
         self._running: dict[int, asyncio.Task[None]] = {}  #: by placement
         self._activities: dict[asyncio.Task[None], tuple[int, list[str]]] = {}  #: job uid, and see `doing`
@@ -83,15 +84,24 @@ class Preparer:
         try:
             for step in self._steps:
                 assignment = await step(assignment)
-        except (BetterElsewhere, CannotRun, OSError, TiflowError) as problem:
+        except (CannotRun, OSError, TiflowError) as problem:
             error = problem
         except Exception as bug:  # it must not leave the tasks waiting forever
             log.exception("preparation_failed", job=assignment.job_id)
             error = bug
+        is_released = isinstance(error, NoSpace) and await self._is_better_elsewhere(assignment, error)
         if self._running.get(assignment.placement) is asyncio.current_task():
             del self._running[assignment.placement]
             if error is None:
                 self._on_ready(replace(assignment, is_ready=True))
             else:
-                text = "" if isinstance(error, BetterElsewhere) else cut(str(error) or type(error).__name__)
+                text = "" if is_released else cut(str(error) or type(error).__name__)
                 self._on_error(assignment.placement, text, isinstance(error, CannotRun))
+
+    async def _is_better_elsewhere(self, assignment: Assignment, error: NoSpace) -> bool:
+        log.warning("no_room_for_tasks", throttle="no_room_for_tasks", job=assignment.job_id, reason=str(error))
+        try:
+            return await self._refuse(assignment.placement)
+        except TiflowError:
+            await asyncio.sleep(NO_LEADER_S)
+            return True  # the tasks may come back, and then the next leader decides

@@ -31,6 +31,7 @@ from tiflow.exec.results import ResultTooLarge
 from tiflow.exec.verdicts import describe_end
 from tiflow.exec.worker import Damaged, Settings
 from tiflow.exec.workers import WorkerProcess, Workers
+from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import cut
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Command, Framework, Result
@@ -59,7 +60,9 @@ class Runner:
         boxes: Boxes,
         steps: Sequence[Step] = (),
     ) -> None:
-        self._preparer = Preparer(steps, self._prepared, self._not_prepared)
+        self._preparer = Preparer(
+            steps, lambda id: members.masters.call(api.RefusePlacement(id)), self._prepared, self._not_prepared
+        )
         self._boxes = boxes
         self.agent = agent
         self.members = members

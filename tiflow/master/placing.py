@@ -15,6 +15,7 @@ from tiflow.master.faults import Faults
 from tiflow.master.leases import SMALL_CLUSTER
 from tiflow.master.orders import Orders
 from tiflow.master.proposer import Proposer
+from tiflow.master.refusals import Refusals
 from tiflow.master.sampling import SAMPLE_MAX, Sampler, near_data, run_anywhere, tasks_for_sample, waiting_groups
 from tiflow.master.session import Session
 from tiflow.master.task_times import TaskTimes
@@ -52,6 +53,7 @@ class Placing:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self.times = TaskTimes()
+        self.refusals = Refusals()
         self.holders: Holders = no_holders  #: set by the master
         self._machine = machine
         self._proposer = proposer
@@ -97,16 +99,26 @@ class Placing:
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
         tasks = tasks_for_sample(state) if self._is_large else 0
-        keys, holders = self._orders.keys, self.holders
+        keys, holders, avoided = self._orders.keys, self.holders, self.refusals.avoided(monotonic())
         if tasks and (
             sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
         ):
             share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
-            if places := plan(state, now_ms, sample, share, self._backlog, keys=keys, holders=holders):
+            if places := plan(
+                state, now_ms, sample, share, self._backlog, keys=keys, holders=holders, avoided=avoided
+            ):
                 return PlaceTasks(tuple(places))
         began_s = monotonic()
         places = plan(
-            state, now_ms, self.targets(), TASKS_PER_PLAN_MAX, self._backlog, self._looks, keys=keys, holders=holders
+            state,
+            now_ms,
+            self.targets(),
+            TASKS_PER_PLAN_MAX,
+            self._backlog,
+            self._looks,
+            keys=keys,
+            holders=holders,
+            avoided=avoided,
         )
         if self._is_large:
             self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
@@ -213,6 +225,7 @@ class Placing:
                 ending,
                 self._orders.keys,
                 self.holders,
+                self.refusals.avoided(monotonic()),
             )
             return PlaceTasks(tuple(places))
 

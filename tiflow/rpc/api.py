@@ -775,8 +775,13 @@ class FindBlobs(Request[Sources], frozen=True):
     project: Name
     blobs: Blobs
     holder: Text = ""  #: the one that asks; "": a client
-    job_uid: Count = 0  #: with `group`, for `Sources.can_run_elsewhere`
-    group: Text = ""
+
+
+class RefusePlacement(Request[bool], frozen=True):
+    """Tell the leader that an executor has no room for what tasks need. Return whether they can run elsewhere."""
+
+    reads = True
+    placement: Count
 
 
 class ReportBlobs(Request[Orders], frozen=True):

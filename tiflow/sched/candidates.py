@@ -111,7 +111,7 @@ class Demand:
     def for_lost_tasks(self, avoided: tuple[str, ...], suspects: dict[str, None] | None) -> "Demand":
         """Return the demand of the lost tasks of the group, see `lost`. It shares the task counts with this one."""
         demand = copy(self)
-        demand.tracks_tasks, demand.avoided, demand.suspects = True, avoided, suspects
+        demand.tracks_tasks, demand.avoided, demand.suspects = True, self.avoided + avoided, suspects
         return demand
 
     def allowed_on(self, executor: Executor, most: int = UNLIMITED) -> int:

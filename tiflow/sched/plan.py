@@ -54,6 +54,8 @@ SOME_JOBS = 100  #: jobs per project without running tasks that a plan considers
 SOME_JOBS_IN_ALL = 500  #: the same for all projects together
 NOTHING_ENDS: Mapping[str, int] = {}
 
+Avoided: TypeAlias = Mapping[tuple[int, str], tuple[str, ...]]
+
 
 def plan(
     state: State,
@@ -65,6 +67,7 @@ def plan(
     ending: Mapping[str, int] = NOTHING_ENDS,
     keys: Container[str] | None = None,
     holders: Holders = no_holders,
+    avoided: Avoided | None = None,
 ) -> list[Place]:
     """Return the places of all tasks that can be placed now.
 
@@ -86,9 +89,10 @@ def plan(
         ending: By executor uid: how many of its tasks will have ended when the plan is applied.
         keys: See `missing_secret`.
         holders: Where the data of tasks is.
+        avoided: By group: uids of executors that get none of its tasks.
     """
     depth = no_backlog_for_members(state, depth)
-    planner = _Planner(state, now_ms, targets, budget, depth, looks, ending, keys, holders)
+    planner = _Planner(state, now_ms, targets, budget, depth, looks, ending, keys, holders, avoided or {})
     planner.fill_slots()
     planner.fill_backlogs()
     planner.end()
@@ -140,8 +144,9 @@ class _Planner:
         ending: Mapping[str, int],
         keys: Container[str] | None,
         holders: Holders,
+        avoided: Avoided,
     ) -> None:
-        self._keys, self._holders = keys, holders
+        self._keys, self._holders, self._avoided = keys, holders, avoided
         self._state = state
         self._now_ms = now_ms
         self._depth = depth
@@ -279,7 +284,15 @@ class _Planner:
             job = self._state.job_of(uid)
             assert job is not None, f"job {uid} is queued"
             job_tasks = self._by_job[uid] = _JobTasks(
-                self._state, job, self._now_ms, self._depth, self._lost, self._size, self._keys, self._holders
+                self._state,
+                job,
+                self._now_ms,
+                self._depth,
+                self._lost,
+                self._size,
+                self._keys,
+                self._holders,
+                self._avoided,
             )
         return job_tasks
 
@@ -393,6 +406,7 @@ class _JobTasks:
         size: _Size,
         keys: Container[str] | None,
         holders: Holders,
+        avoided: Avoided,
     ) -> None:
         self.job = job
         self._state = state
@@ -403,6 +417,8 @@ class _JobTasks:
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
+            if avoided and (uids := avoided.get((job.uid, group.name))):
+                demand.tracks_tasks, demand.avoided = True, uids
             near = partial(wishes, holders, job.spec.project, spec.attachments) if spec.attachments else None
             for lost_demand, retries in lost.of(group, demand) if (job.uid, group.name) in state.lost else ():
                 self._groups.append(_GroupTasks(spec, group, lost_demand, _merged(retries), group_depth, size, near))

@@ -99,6 +99,7 @@ RIGHTS: Final = {
     "WriteBlobs": Right(SUBMITTER, repeats=True, project="project"),
     "ReadBlobs": Right(SUBMITTER, (EXECUTOR,), is_audited=True, project="project"),
     "ReportBlobs": Right(also=(EXECUTOR,)),
+    "RefusePlacement": Right(also=(EXECUTOR,)),
     "ExpectBlobs": _MASTERS,
     "CopyBlobs": _MASTERS,
     # ---- schedules and projects

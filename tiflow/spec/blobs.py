@@ -65,7 +65,6 @@ class Sources(Struct, frozen=True):
     routes: tuple[Route, ...] = ()
     holders: tuple[tuple[int, ...], ...] = ()  #: for each blob: positions in `routes`, the best first
     is_busy: bool = False  #: whether holders were left out because others read from them; ask again soon
-    can_run_elsewhere: bool = False  #: whether another executor has all the blobs, and suits the group
 
 
 class Orders(Struct, frozen=True):

@@ -21,11 +21,9 @@ from tiflow.master.blobs.keeper import Keeper
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
-from tiflow.sched.model import group_spec
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.selectors import matches
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -167,12 +165,7 @@ class BlobService:
                 holders, is_busy = [], True
             found.append(tuple(routes.setdefault(holder, len(routes)) for holder in holders[:SOURCES_MAX]))
         ticket = partial(self._ticket, project=request.project, caller=caller)
-        return Sources(
-            tuple(keeper.route(holder, ticket) for holder in routes),
-            tuple(found),
-            is_busy,
-            self._can_run_elsewhere(request),
-        )
+        return Sources(tuple(keeper.route(holder, ticket) for holder in routes), tuple(found), is_busy)
 
     def _admit(self, key: Key, reader: str, holders: Sequence[str]) -> bool:
         since_s = monotonic() - READER_S
@@ -183,15 +176,13 @@ class BlobService:
             readers[reader] = monotonic()
         return is_admitted
 
-    def _can_run_elsewhere(self, request: api.FindBlobs) -> bool:
-        state, entries = self._reader.state, self._keeper.catalog.entries
-        job, group = state.job_of(request.job_uid), state.groups.get((request.job_uid, request.group))
-        if job is None or group is None:
+    async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
+        state, placing, principal = self._reader.state, self._reader.leader.placing, caller.principal
+        if (row := state.placements.get(request.placement)) is None:
             return False
-        holders = self._keeper.places().all.keys() - {request.holder, *self._masters}
-        for key in (Key(request.project, blob) for blob in request.blobs):
-            holders &= entries[key].holders if key in entries else set()
-        return any(matches(group_spec(job, group).selectors, state.executors[uid].labels) for uid in holders)
+        if principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
+            raise PermissionDenied(f"placement {row.id} is not on {principal}")
+        return placing.refusals.add(state, (row.uid, row.group), row.executor, placing.targets(), monotonic())
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
         keeper, principal = self._keeper, caller.principal

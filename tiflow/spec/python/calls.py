@@ -23,7 +23,7 @@ from msgspec import msgpack
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.python import json_copy, pickler, singletons, versions
 from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
-from tiflow.spec.python.packing import Fetch, NeedsPackage, Package, content
+from tiflow.spec.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.spec.python.reducers import MAIN_NAMES
 from tiflow.spec.python.running import run
 
@@ -222,6 +222,7 @@ def value_of(encoded: bytes) -> Any:
 
 def unpack(package: Package, fetch: Fetch) -> Any:
     """Return the value of a handle or a future. Raises the errors of unpickling, and the exception of an outcome."""
+    package = expand(package, fetch)
     data = content(package, fetch)
     return value_of(data) if package.kind == "outcome" else pickle.loads(data, buffers=map(fetch, package.buffers))
 

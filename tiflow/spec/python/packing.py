@@ -58,11 +58,11 @@ class Reference:
 
 
 class Writer:
-    """The file of a pickler. Sections of at most `inline_bytes` stay in the package."""
+    """The file of a pickler. Small sections stay in the package."""
 
-    def __init__(self, sink: Sink, name: str, inline_bytes: int = INLINE_BYTES_MAX) -> None:
+    def __init__(self, sink: Sink, name: str) -> None:
         self.package = Package([], [], 0, [])
-        self._sink, self._name, self._inline_bytes = sink, name, inline_bytes
+        self._sink, self._name = sink, name
         self._chunks: list[Any] = []
         self._alone = 0
 
@@ -87,23 +87,29 @@ class Writer:
     def cut(self) -> None:
         """End the current section."""
         chunks, self._chunks = self._chunks, []
-        if sum(chunk.nbytes for chunk in chunks) > self._inline_bytes:
+        if sum(chunk.nbytes for chunk in chunks) > INLINE_BYTES_MAX:
             self.package.sections.append(self._sink.add(*chunks, name=self._name))
         elif chunks:
             self.package.sections.append(b"".join(chunks))
 
 
-def encode(package: Package, sink: Sink) -> tuple[bytes, list[Blob]]:
-    """Return a package whose inputs are known as bytes, and all blobs that it needs."""
-    data, blobs = msgpack.encode(package), list(dict.fromkeys(package.blobs()))
-    if len(data) > INLINE_BYTES_MAX:
-        blobs.append(sink.add(data, name="the arguments"))
-        data = msgpack.encode(Package([blobs[-1]], kind="package"))
-    return PACKED + data, blobs
+def encode(package: Package) -> bytes:
+    """Encode a package whose inputs are known."""
+    return PACKED + msgpack.encode(package)
+
+
+def shorten(package: Package, bytes_max: int, sink: Sink, name: str) -> Package:
+    """Return the package or, if its encoding is too long, one that refers to it. That does not list its blobs."""
+    data = msgpack.encode(package)
+    return package if len(data) <= bytes_max else Package([sink.add(data, name=name)], kind="package")
 
 
 def decode(data: bytes, fetch: Fetch) -> Package:
-    package = _decode(memoryview(data)[len(PACKED) :])
+    return expand(_decode(memoryview(data)[len(PACKED) :]), fetch)
+
+
+def expand(package: Package, fetch: Fetch) -> Package:
+    """The reverse of `shorten`."""
     return _decode(content(package, fetch)) if package.kind == "package" else package
 
 
