@@ -90,6 +90,19 @@ def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster
     assert client.run(len, handle) == len(DATA)
 
 
+def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pytest.MonkeyPatch):
+    cluster = new_cluster(masters=1, executors=1, master_config=CONFIG | {"data": {"lease": "1s"}})
+    client = cluster.client()
+    monkeypatch.setattr("tiflow.client.blobs.REPORTED_S", 0)
+    with monkeypatch.context() as asleep:
+        asleep.setattr(client._blobs.leases, "_renew", lambda: None)
+        handle = client.put(DATA)
+        eventually(lambda: not stores.holders(cluster))
+
+    with pytest.raises(tiflow.FailedPrecondition, match=r"no longer in the cluster: .* put the value again"):
+        client.run_python(len, [handle])
+
+
 def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
     handle = (client := cluster.client()).put(DATA)

@@ -1,10 +1,11 @@
 """Large values, handles and futures as arguments, and long lists of items."""
 
+import asyncio
 import gc
 import hashlib
 import os
 from collections.abc import Iterator
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import FIRST_EXCEPTION, CancelledError, Future, wait
 from functools import partial
 from itertools import repeat
 from pathlib import Path
@@ -13,8 +14,10 @@ import numpy as np
 import pytest
 
 import tiflow
+import tiflow.aio
 from tests.cluster import stores
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
+from tiflow.spec.model import Attachment, Command, GroupSpec, JobSpec
 
 MIB = 1 << 20
 LONG_S = 60 * SLOWDOWN
@@ -108,21 +111,62 @@ def test_a_future_is_replaced_by_its_value_or_passes_on_its_error(client: tiflow
     assert client.run(partial(divmod, total), parts[1]) == (11, 1)
 
 
-def test_a_large_result_goes_from_executor_to_executor(client: tiflow.Client, monkeypatch: pytest.MonkeyPatch):
+def test_a_large_result_goes_from_executor_to_executor(
+    cluster: Cluster, client: tiflow.Client, monkeypatch: pytest.MonkeyPatch
+):
     fetched, start = [], Future()
     fetch = client._executors.fetch
     monkeypatch.setattr(client._executors, "fetch", lambda *args: fetched.append(args) or fetch(*args))
 
+    read = []
+    monkeypatch.setattr(
+        client._blobs, "_read", partial(lambda real, *args: read.append(1) or real(*args), client._blobs._read)
+    )
+
     with client.executor() as pool:
         large = pool.submit(np.ones, start)
-        sums = [pool.submit(lambda array, n: int(array.sum()) + n, large, n) for n in range(4)]
+        doubled = pool.submit(np.multiply, large, 2)
+        sums = [pool.submit(lambda array, n: int(array.sum()) + n, doubled, n) for n in range(4)]
+        del doubled
         start.set_result(1_000_000)
-        assert not wait([large, *sums], LONG_S).not_done
+        assert not wait([large, *sums], LONG_S, FIRST_EXCEPTION).not_done
+        assert [future.result() for future in sums] == [2_000_000 + n for n in range(4)]
+        assert not fetched + read
 
-    assert [future.result() for future in sums] == [1_000_000 + n for n in range(4)]
-    assert not fetched
+    assert (len(fetched), len(read)) == (0, 1), "only the result whose future is still there"
     client.close()
+    eventually(lambda: not stores.holders(cluster))
     assert large.result().sum() == 1_000_000
+
+
+def test_a_large_exception_of_an_input_is_passed_on(client: tiflow.Client):
+    def fail(size):
+        raise ValueError(bytes(size))
+
+    with client.executor() as pool:
+        dependent = pool.submit(len, pool.submit(fail, start := Future()))
+        start.set_result(2 * MIB)
+        assert type(dependent.exception(LONG_S)) is ValueError
+
+
+async def test_calls_can_be_chained_in_asyncio(cluster: Cluster):
+    async with (
+        tiflow.aio.Client(cluster.master_addrs, **cluster._tls_paths()) as client,
+        await client.executor() as pool,
+    ):
+        shared = asyncio.create_task(pool.submit(abs, -3))
+        assert await pool.submit(pow, pool.submit(sum, [shared, shared]), exp=shared) == 216
+
+
+def test_a_forged_page_fails_only_its_task(client: tiflow.Client):
+    page = b"\xdd\0\0\0\1\xdd" + (5 * MIB).to_bytes(4) + b"\x90" * (5 * MIB)
+    with client._new_upload("default") as upload:
+        pages = (Attachment(upload.add(page), "items", 0, 1),)
+        upload.flush()
+        job = client.submit(JobSpec("", (GroupSpec("main", Command(("echo", "{item}")), attachments=pages),)))
+
+    with pytest.raises(tiflow.TaskFailed, match=r"items\[0\].* must have at most 50000 keys and values"):
+        list(job.results())
 
 
 def test_long_lists_of_items_are_pages_whose_items_are_still_shown(cluster: Cluster, client: tiflow.Client):

@@ -1,6 +1,7 @@
 """A pool for asyncio."""
 
 import asyncio
+import inspect
 from collections.abc import AsyncGenerator, Callable, Iterable
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -26,7 +27,12 @@ class Pool:
         self.id = pool.id  #: id of the pool's job
 
     async def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Return `fn(*args, **kwargs)` from an executor. If this is canceled, the function may still run."""
+        """Return `fn(*args, **kwargs)` from an executor. If this is canceled, the function may still run.
+
+        Coroutines among the arguments, such as those of this method, are replaced by their results. So are tasks and
+        futures of asyncio, which can be used several times, and inside of other values.
+        """
+        args, kwargs = tuple(map(_started, args)), {name: _started(one) for name, one in kwargs.items()}
         return await asyncio.wrap_future(await self._threads.call(lambda: self._pool.submit(fn, *args, **kwargs)))
 
     def map(self, fn: Callable[..., T], *iterables: Iterable[Any], chunksize: int = 1) -> AsyncGenerator[T, None]:
@@ -44,3 +50,7 @@ class Pool:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._threads.call(lambda: self._pool.__exit__(kind, error, trace))
+
+
+def _started(argument: object) -> object:
+    return asyncio.ensure_future(argument) if inspect.iscoroutine(argument) else argument

@@ -33,8 +33,11 @@ from tiflow.values import show_size
 Read: TypeAlias = Callable[[int, int], bytes]
 
 RETRY_S = 0.2
+FULL_S = 4.0  #: wait for room, because data that was released may not be removed yet
+REPORTED_S = 5.0  #: time in which holders report to a new leader
 WRITE_FAILURES_MAX = 2  #: of one holder; then another one is tried
 ASK_AGAIN_S = 10.0  #: whether an older cluster has been upgraded
+_WHY_GONE = "its machines are down, or this process has not reached the masters for longer than their data.lease"
 
 
 class Blobs:
@@ -112,11 +115,27 @@ class Blobs:
                     request = replace(request, avoid=tuple(avoid[-100:]))
             elif kept.problem:
                 problem_s = problem_s or time.monotonic()
-                if isinstance(failure, NoSpace):
-                    raise ResourceExhausted(f"{failure}; free disk space")
+                if (kept.is_full or isinstance(failure, NoSpace)) and time.monotonic() - problem_s > FULL_S:
+                    reason = kept.problem if kept.is_full else failure
+                    raise ResourceExhausted(f"there is no room for two copies: {reason}; free disk space")
                 if time.monotonic() - problem_s > self._masters.timeout_s:
                     raise Unavailable(f"it cannot be stored on two machines: {failure or kept.problem}")
                 time.sleep(RETRY_S)
+
+    def confirm(self, lease: Lease) -> str:
+        """Return why the blobs of a lease are gone; "" if they are there. Raises TiflowError."""
+        if (request := self.leases.request_of(lease)) is None:
+            return "its client was closed"
+        until_s = time.monotonic() + REPORTED_S
+        while self.leases.may_have_expired(lease):
+            self._masters.call(request)
+            if all(self._masters.call(api.FindBlobs(request.project, request.blobs)).holders):
+                lease.was_interrupted = False
+                break
+            if time.monotonic() > until_s:
+                return f"it is no longer in the cluster: {_WHY_GONE}"
+            time.sleep(RETRY_S)
+        return ""
 
     def adopt(self, project: str, blob: Blob, result: ResultFile) -> Lease | None:
         """Turn a result into a blob, which does not pass through this process. Return None if that fails."""
@@ -136,7 +155,7 @@ class Blobs:
         except ResourceExhausted:
             self.leases.end()  # handles may have been deleted just before
             kept = self._masters.call(request)
-        if not self.leases.is_held(lease):
+        if self.leases.request_of(lease) is None:
             self.leases.hold(lease, request, kept.lease_ms)
         return kept
 
@@ -178,10 +197,7 @@ class Blobs:
             time.sleep(RETRY_S)
         if failure is not None:
             raise Unavailable(f"the value ({show_size(blob.size_bytes)}) cannot be fetched: {failure}")
-        raise NotFound(
-            f"the value ({show_size(blob.size_bytes)}) is on no executor or master that is running; its machines are "
-            "down, or this process could not reach the masters for longer than their data.lease"
-        )
+        raise NotFound(f"the value ({show_size(blob.size_bytes)}) is no longer in the cluster: {_WHY_GONE}")
 
     def _read(self, route: Route, project: str, blob: Blob, data: bytearray) -> None:
         while len(data) < blob.size_bytes:

@@ -1,5 +1,6 @@
 """Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
 
+import asyncio
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -21,6 +22,10 @@ T = TypeVar("T")
 HANDLE_BYTES_MAX = 128  #: of the part of a handle that each call repeats in the log
 BLOBS_MAX = ATTACHMENTS_MAX - 1_500  #: of the values of a job; the others are for its items and its code
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
+_UPGRADE = (
+    "handles and futures as arguments need a newer cluster; upgrade all masters and executors, then run `tiflow "
+    "cluster finalize-upgrade`"
+)
 
 
 class Handle(packing.Reference, Generic[T]):
@@ -78,11 +83,6 @@ def of_outcome(outcome: bytes | Blob, upload: Upload) -> Handle[Any]:
     return Handle(Package([outcome], kind="outcome"), upload)
 
 
-def read_outcome(handle: Handle[Any]) -> bytes:
-    """The reverse of `of_outcome`. Raises as `Handle.get`."""
-    return packing.content(handle._package, partial(handle._upload.blobs.read, handle._upload.project))
-
-
 class InputFuture(Future[Any]):
     """A future that can provide its value for other calls without pickling it again."""
 
@@ -90,11 +90,19 @@ class InputFuture(Future[Any]):
     outcome: bytes | Handle[Any] | None = None  #: if it was an input when it ended, and has succeeded
 
 
-class Packed(Struct):
+class Packed(Struct, eq=False):
     """A package whose inputs may be futures that are not done. Its blobs last as long as this object."""
 
     package: Package
     upload: Upload
+
+    def __eq__(self, other: object) -> bool:
+        """Whether the pickles are the same."""
+        own = self.package
+        return isinstance(other, Packed) and (own.sections, own.buffers) == (
+            other.package.sections,
+            other.package.buffers,
+        )
 
     def waits_for(self) -> list[Future[Any]]:
         return [one for one in self.package.inputs if isinstance(one, Future)]
@@ -103,6 +111,7 @@ class Packed(Struct):
         """Wait for the futures, and return the package with its blobs, which are stored after `upload.flush`.
         Raises TiflowError, and the exceptions of the futures."""
         handles = [self._checked(self._handle(one)) for one in self.package.inputs]
+        self.package.inputs[:] = handles  # frees the futures
         whole = replace(self.package, inputs=[one._short for one in handles])
         short = packing.shorten(whole, INLINE_BYTES_MAX, self.upload, "the arguments")
         packages = (short, whole, *(one._package for one in handles))
@@ -115,15 +124,19 @@ class Packed(Struct):
 
     def take_results(self) -> None:
         """Replace the futures that have succeeded, because their values may change later."""
+        self.package.inputs[:] = map(_bridged, self.package.inputs)
         for at, one in enumerate(self.package.inputs):
             if isinstance(one, InputFuture):
                 one.is_input = True
             if isinstance(one, Future) and one.done() and not one.cancelled() and Future.exception(one) is None:
-                self.package.inputs[at] = self._handle(one)
+                is_left = isinstance(one, InputFuture) and isinstance(one.outcome, Handle)
+                self.package.inputs[at] = self._handle(one) if is_left else self._put(one.result())
 
     def _handle(self, source: Handle[Any] | Future[Any]) -> Handle[Any]:
         if isinstance(source, Handle):
             return source
+        if isinstance(source, _Bridge) and not source.done() and source.loop is asyncio._get_running_loop():
+            raise InvalidArgument("waiting for a future of asyncio would block its event loop; await it first")
         if (error := Future.exception(source)) is not None:
             raise error
         outcome = source.outcome if isinstance(source, InputFuture) else None
@@ -131,13 +144,16 @@ class Packed(Struct):
             return outcome
         if isinstance(outcome, bytes):
             return of_outcome(outcome, self.upload)
-        return put(source.result(), self.upload, INLINE_BYTES_MAX)
+        return self._put(source.result())
+
+    def _put(self, value: object) -> Handle[Any]:
+        return put(value, self.upload, INLINE_BYTES_MAX)
 
     def _checked(self, handle: Handle[Any]) -> Handle[Any]:
         upload = handle._upload
         if upload is not self.upload:
-            if not all(map(upload.blobs.leases.is_held, upload.leases)):
-                raise FailedPrecondition(f"{handle!r}: its client was closed; put the value again")
+            if reason := next(filter(None, map(upload.blobs.confirm, upload.leases)), ""):
+                raise FailedPrecondition(f"{handle!r}: {reason}; put the value again")
             if not _is_same_place(upload, self.upload):
                 raise InvalidArgument(
                     f"{handle!r}: belongs to another project or cluster than this job, which is in project "
@@ -145,6 +161,30 @@ class Packed(Struct):
                 )
             self.upload.used.append(handle)
         return handle
+
+
+class _Bridge(Future[Any]):
+    """A future that ends with one of asyncio."""
+
+    def __init__(self, source: asyncio.Future[Any]) -> None:
+        super().__init__()
+        self.loop = source.get_loop()
+        if source.done():
+            self._copy(source)
+        else:
+            self.loop.call_soon_threadsafe(source.add_done_callback, self._copy)
+
+    def _copy(self, source: asyncio.Future[Any]) -> None:
+        if source.cancelled():
+            self.cancel()
+        elif (error := source.exception()) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(source.result())
+
+
+def _bridged(source: Any) -> Any:
+    return _Bridge(source) if asyncio.isfuture(source) else source
 
 
 def _is_same_place(one: Upload, other: Upload) -> bool:
@@ -164,7 +204,10 @@ class Packer:
         self, value: object, first: pickler.Pickler | None, parts: Iterable[object], name: str
     ) -> tuple[Packed | bytes, pickler.Pickler]:
         if not (upload := self.upload).is_available:
-            return pickler.dump_for_call(value, first)
+            try:
+                return pickler.dump_for_call(value, first)
+            except packing.NeedsPackage:
+                raise FailedPrecondition(_UPGRADE) from None
         parts = [one for one in parts if not isinstance(one, _NOT_SHARED)]
         package, used = pickler.pack_for_call(value, packing.Writer(upload, name), first, parts)
         packed = Packed(package, upload)

@@ -25,6 +25,7 @@ class Lease:
     def __init__(self) -> None:
         self.id = os.urandom(16).hex()
         self.outlives_client = False
+        self.was_interrupted = False  #: whether a leader did not know it, and may have removed its blobs
 
 
 class Leases:
@@ -40,6 +41,7 @@ class Leases:
         self._held: dict[str, tuple[api.KeepBlobs, weakref.ref[Lease]]] = {}
         self._dropped: queue.SimpleQueue[str] = queue.SimpleQueue()  #: filled by the garbage collector, in any thread
         self._interval_s = 1.0
+        self._renewed_at_s = 0.0  #: by the wall clock, which also runs while the machine sleeps
         self._is_running = False
 
     def hold(self, lease: Lease, request: api.KeepBlobs, lease_ms: int) -> None:
@@ -50,11 +52,15 @@ class Leases:
             self._held[lease.id] = request, weakref.ref(lease)
             weakref.finalize(lease, self._dropped.put, lease.id).atexit = False
             if not self._is_running:
-                self._is_running = True
+                self._is_running, self._renewed_at_s = True, time.time()
                 threading.Thread(target=self._run, name="tiflow-leases", daemon=True).start()
 
-    def is_held(self, lease: Lease) -> bool:
-        return lease.id in self._held
+    def may_have_expired(self, lease: Lease) -> bool:
+        return lease.was_interrupted or time.time() - self._renewed_at_s > self._interval_s * RENEWALS / 2
+
+    def request_of(self, lease: Lease) -> api.KeepBlobs | None:
+        """Return None if the lease has ended."""
+        return held[0] if (held := self._held.get(lease.id)) else None
 
     def end(self, *ids: str) -> bool:
         """End these leases, and those whose objects are gone. Return whether there were any."""
@@ -88,16 +94,18 @@ class Leases:
                     self._renew()
 
     def _renew(self) -> None:
-        ids = tuple(self._held)
+        ids, began_at_s = tuple(self._held), time.time()
         for start in range(0, len(ids), BLOBS_PER_REQUEST):
             for id in self._masters.call(api.RenewLeases(renew=ids[start : start + BLOBS_PER_REQUEST])):
                 try:
                     if held := self._held.get(id):
+                        (held[1]() or Lease()).was_interrupted = True
                         self._masters.call(held[0])
                 except Unavailable:
                     raise
                 except TiflowError:
                     continue  # for example, its project was deleted
+        self._renewed_at_s = began_at_s
 
 
 _all: "weakref.WeakSet[Leases]" = weakref.WeakSet()

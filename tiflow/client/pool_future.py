@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from tiflow.client.fetch import WAIT_S_MAX, Kept
-from tiflow.client.handles import Handle, InputFuture, read_outcome
+from tiflow.client.handles import Handle, InputFuture
 from tiflow.spec.python import calls
 
 if TYPE_CHECKING:
@@ -35,24 +35,22 @@ class PoolFuture(InputFuture):
         try:
             if (error := self.exception(0)) is not None:  # Future ignores an exception whose truth value is false
                 raise error
+            self.fetch_left()
             return super().result(0)
         finally:
             self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
-        if self.outcome is not None and self.done():
-            self._fetch_left()
         return super().exception(0)
 
-    def _fetch_left(self) -> None:
-        """Fetch a result that was left in the cluster. Raises TiflowError."""
+    def fetch_left(self) -> None:
+        """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
         if isinstance(left := self._result, Handle) and left is self.outcome:
-            fetched = PoolFuture(self.job)
-            set_outcome(fetched, read_outcome(left))
+            value = left.get()
             with self._condition:
                 if self._result is left:  # else another thread was faster
-                    self._result, self._exception = fetched._result, fetched._exception
+                    self._result, self.outcome = value, None
 
     def _wait(self, timeout: float | None) -> None:
         """Wait until the future is done or the timeout expires. Ctrl-C interrupts this within `WAIT_S_MAX`."""

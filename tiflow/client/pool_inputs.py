@@ -3,7 +3,7 @@
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any
 
@@ -82,18 +82,27 @@ class Inputs:
 
     def _try(self, call: PendingCall, step: Callable[[PendingCall], None]) -> bool:
         try:
+            if (failure := _failure_of_input(call)) is not None:  # not raised: each call of a chain would add frames
+                self._on_error(call, failure)
+                return False
             if not call.future.done():
                 step(call)
-        except BaseException as error:  # noqa: BLE001  also that of a future among the arguments
+        except BaseException as error:  # noqa: BLE001  whatever the __reduce__ of a result raises
             self._on_error(call, error)
             return False
         return True
 
 
-def _encode(call: PendingCall) -> None:
+def _failure_of_input(call: PendingCall) -> BaseException | None:
     for future in (future for one in call.packed for future in one.waits_for() if future.done()):
-        if (error := Future.exception(future)) is not None:  # before `encode` waits for the others
-            raise error
+        if future.cancelled():
+            return CancelledError("a future among the arguments was canceled")
+        if (error := Future.exception(future)) is not None:
+            return error
+    return None
+
+
+def _encode(call: PendingCall) -> None:
     blobs: list[Blob] = []
     if isinstance(call.function, Packed):
         call.function, blobs = call.function.encode()

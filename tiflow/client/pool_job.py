@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import BrokenExecutor, CancelledError, InvalidStateError
 from contextlib import suppress
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
@@ -68,6 +69,7 @@ GROUPS_BYTES_MAX = POOL_BYTES_MAX - 2 * SPEC_BYTES_MAX  #: size of these groups,
 FETCH_THREADS = 8
 FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time; a larger one is fetched alone
 LEFT_BYTES_MIN = 1 << 20  #: a larger result that is an argument of other calls is only fetched if it is read
+MAIN_S = 0.1
 RETRY_S = 0.1
 ABORT_S_MAX = 1.0  #: time limit for canceling the job, and for the end of each thread
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
@@ -130,6 +132,7 @@ class PoolJob:
         self._staged: dict[PoolFuture, bool] = {}
         self._in_order = 0  #: number of those for which that is true
         self._main = b""  #: definitions of `__main__`
+        self._main_s = 0.0  #: when they were pickled
         self._groups: dict[str, SentGroup] = {}  #: groups that were sent and not dropped
         self._droppable: list[str] = []  #: groups whose calls are all done
         self._to_cancel: list[tuple[str, int]] = []
@@ -147,6 +150,7 @@ class PoolJob:
         self._fetching = self._fetching_bytes = 0
         self._fetched = threading.Condition(self._lock)
         self._lost: dict[tuple[str, int], Kept] = {}  #: lost results, which are computed again
+        self._left: WeakSet[PoolFuture] = WeakSet()  #: whose results were left in the cluster
         self._stop = threading.Event()
         self._fetchers: list[threading.Thread] = []
         self._threads = [self._thread(self._send_until_over), self._thread(self._read_until_over)]
@@ -197,8 +201,9 @@ class PoolJob:
                 pending.append(call)
         if pickled is not None:
             pickled.warn_of_copies(has_initializer=bool(self._work.initializer))
-        if not self._pending:  # these are the first calls of a group
-            self._main = pickler.dump_main()
+        # for the first calls of a group. Calls with futures may wait for long, and make many groups
+        if not self._pending and not (self._staged and time.monotonic() < self._main_s + MAIN_S):
+            self._main, self._main_s = pickler.dump_main(), time.monotonic()
         with self._changed:
             self._check_open()
             staged = [call for call in pending if self._stage(call)]
@@ -626,6 +631,9 @@ class PoolJob:
                 if name in self._groups and index in self._groups[name].futures:  # otherwise it was canceled
                     self._fetch(kept, self._groups[name].futures[index])
             return
+        for future in list(self._left):  # those that the program still has must outlive the cluster
+            with suppress(Exception):  # `result` tries again, and raises it
+                future.fetch_left()
         if self._output is not None:
             self._output.finish()
         self._delete_job = job.state == "Finished"  # keep others for debugging
@@ -656,7 +664,7 @@ class PoolJob:
     def _leave(self, kept: Kept) -> Handle[Any] | None:
         """Turn a result into a blob, so that it goes from executor to executor. Return None if that fails."""
         upload, blob = self._packer.upload.another(), Blob(kept.sha256, kept.size_bytes)
-        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt)
+        result = ResultFile(kept.executor, self._uid, kept.group, kept.index, kept.attempt, calls.SUCCESS)
         if kept.url or (lease := upload.blobs.adopt(upload.project, blob, result)) is None:
             return None
         lease.outlives_client = True  # as the result of a future does
@@ -665,6 +673,8 @@ class PoolJob:
 
     def _fetch_one(self, kept: Kept, future: PoolFuture) -> None:
         left = self._leave(kept) if future.is_input and kept.size_bytes > LEFT_BYTES_MIN else None
+        if left is not None:
+            self._left.add(future)
         with self._fetched:
             self._fetched.wait_for(
                 lambda: not self._fetching_bytes or self._fetching_bytes + kept.size_bytes <= FETCH_BYTES_MAX

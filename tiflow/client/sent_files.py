@@ -34,7 +34,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
     check_files(group)
     if not upload.is_available:
         raise FailedPrecondition(
-            "working_dir, inputs and stdin need a newer cluster; upgrade all masters, then run "
+            "working_dir, inputs and stdin need a newer cluster; upgrade all masters and executors, then run "
             "`tiflow cluster finalize-upgrade`"
         )
     places, packer = _Places(files), Packer(upload)

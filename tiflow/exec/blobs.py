@@ -4,24 +4,25 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, BinaryIO
 
 import grpc
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tiflow.errors import NoSpace, TiflowError, Unavailable
+from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec import layout, outputs
 from tiflow.exec.actions import Assignment
 from tiflow.exec.masters import Masters
+from tiflow.exec.pages import Pages
 from tiflow.exec.preparing import doing
 from tiflow.rpc import api
 from tiflow.rpc.channels import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.items import decode_page
-from tiflow.spec.model import Attachment
+from tiflow.spec.items import check_values
+from tiflow.spec.model import Command
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.store import Store
@@ -30,7 +31,7 @@ from tiflow.values import show_size
 #: time without progress after which tasks fail: the holders of their data may be restarting
 WAIT_S_MAX = 60.0
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
-PAGES_CACHED = 4
+ITEMS_BYTES_MAX = 64 << 20  #: of the commands of one assignment
 
 
 class Blobs:
@@ -90,8 +91,8 @@ class Blobs:
         except NoSpace as error:
             raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
         assignment = replace(assignment, blob_dir=self.store.directory(assignment.project))
-        if pages := [one for one in attachments if one.role == "items"]:
-            return replace(assignment, items=await asyncio.to_thread(_items, assignment, pages))
+        if assignment.spec.has_pages and type(assignment.spec.work) is Command:
+            return replace(assignment, items=await asyncio.to_thread(_items_of_commands, assignment))
         return assignment
 
     async def fetch(self, keys: Sequence[Key]) -> None:
@@ -159,20 +160,17 @@ class Blobs:
         return sources.is_busy
 
 
-def _items(assignment: Assignment, pages: Sequence[Attachment]) -> tuple[Raw, ...]:
-    items: list[Raw] = []
-    for page in pages:
-        found = _page(f"{assignment.blob_dir}/{page.blob.sha256}", page.stop - page.start)
-        items += found[max(0, assignment.start - page.start) : assignment.stop - page.start]
-    if len(items) != assignment.stop - assignment.start:
-        raise CannotRun("the items of this task are damaged: some are missing")
-    return tuple(items)
-
-
-@lru_cache(PAGES_CACHED)
-def _page(path: str, count: int) -> list[Raw]:
-    with open(path, "rb") as file:
+def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:
+    """The agent decodes these in its event loop, so they get the checks that masters apply to items in the log."""
+    pages, items, size_bytes = Pages(), [], 0
+    for index in range(assignment.start, assignment.stop):
+        item = pages.item(assignment.spec, assignment.blob_dir, index)
+        assert item is not None
+        if (size_bytes := size_bytes + len(item)) > ITEMS_BYTES_MAX:
+            raise CannotRun("the items of these commands are too large; pass files with `inputs` instead")
         try:
-            return decode_page(file.read(), count)
-        except ValueError as error:
-            raise CannotRun(f"the items of this task are damaged: {error}") from None
+            check_values(item, f"items[{index}]")
+        except InvalidArgument as error:
+            raise CannotRun(str(error)) from None
+        items.append(item.copy())
+    return tuple(items)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Raw, Struct, msgpack
 
 from tiflow.exec.mask import Mask
+from tiflow.exec.pages import Pages
 from tiflow.spec.failures import CannotRun, describe_import, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
@@ -50,6 +51,7 @@ class Functions:
     def __init__(self) -> None:
         self._path: tuple[str, ...] = ()
         self._blob_dir = ""
+        self._pages = Pages()
         self._found: dict[str, Callable[[Any], Any]] = {}
         self._calls: Calls | None = None  # created for the first pickle, because it imports cloudpickle
 
@@ -67,7 +69,10 @@ class Functions:
                 work, batch.items[index - batch.start], batch.mask if batch.spec.secrets else None
             )
         assert type(work) is Python
-        item = _decode(batch.items[index - batch.start]) if batch.items else index
+        if batch.items or not batch.blob_dir:
+            item = _decode(batch.items[index - batch.start]) if batch.items else index
+        else:
+            item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
         if work.pickled:
             return _result, self._pickle_loader().function(work, item)
         function = self._found.get(work.function) or self._find(work.function)

@@ -763,7 +763,8 @@ class KeepBlobs(Request[Kept], frozen=True):
 
 
 class RenewLeases(Request[tuple[str, ...]], frozen=True):
-    """Renew and end leases of blobs. Return those that the leader does not know."""
+    """Renew and end leases of blobs. Return those that the leader does not know. Without any, it raises
+    FailedPrecondition unless all masters and executors have stores."""
 
     reads = True
     renew: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
@@ -822,7 +823,7 @@ class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
 
 
 class ExpectBlobs(HolderRequest[None], frozen=True):
-    """Reserve disk space for blobs that a client is going to write."""
+    """Accept blobs that a client is going to write, if there is room for them."""
 
     blobs: Blobs
 

@@ -46,6 +46,7 @@ class ResultFile(Struct, frozen=True):
     group: Name
     index: Annotated[int, Meta(ge=0, le=1 << 32)]
     attempt: Annotated[int, Meta(ge=0, le=1 << 32)]
+    prefix: Annotated[bytes, Meta(max_length=16)] = b""  #: it is taken only if it begins like this
 
 
 class Kept(Struct, frozen=True):
@@ -57,6 +58,7 @@ class Kept(Struct, frozen=True):
     missing: tuple[int, ...] = ()  #: positions of the blobs that the client must write to `target`
     target: Route | None = None
     problem: str = ""  #: why no holder takes the next copy just now
+    is_full: bool = False  #: whether that is for lack of room
 
 
 class Sources(Struct, frozen=True):

@@ -19,7 +19,7 @@ from tiflow.spec.model import ITEMS_PER_BLOCK
 
 PAGE_BYTES, PAGE_ITEMS = 250 << 10, 16_384  #: a page ends after either, unless there would be too many
 PAGES = 1_000  #: about this many at most
-PAGE_BYTES_MAX = 256 << 20
+PAGE_BYTES_MAX = 32 << 20
 
 _encode = msgpack.Encoder().encode
 _decode_raw = msgpack.Decoder(list[msgspec.Raw]).decode

@@ -32,6 +32,7 @@ class Incoming:
 
     def __init__(self, blob: Blob, path: str) -> None:
         self.offset = 0
+        self.is_complete = False
         self._blob, self._path = blob, path
         self._draft = f"{path}.{os.urandom(4).hex()}.tmp"
         self._hash = hashlib.sha256()
@@ -51,12 +52,13 @@ class Incoming:
                 os.utime(file.fileno(), (0, 0))
                 os.fsync(file.fileno())
                 os.rename(self._draft, self._path)
+                self.is_complete = True
             elif before // SYNC_BYTES != self.offset // SYNC_BYTES:
                 os.fdatasync(file.fileno())
 
     def discard(self) -> None:
         with suppress(OSError):
-            os.unlink(self._draft)
+            os.unlink(self._path if self.is_complete else self._draft)
 
 
 class BlobFiles:
@@ -119,7 +121,7 @@ class BlobFiles:
     def is_intact(self, key: Key) -> bool:
         try:
             with open(self.path(key), "rb") as file:
-                return hashlib.file_digest(file, "sha256").hexdigest() == key.blob.sha256
+                return (hashlib.file_digest(file, "sha256").hexdigest(), file.tell()) == key.blob
         except OSError:
             return False
 
@@ -135,4 +137,9 @@ class BlobFiles:
 
     def remove(self, key: Key) -> None:
         with suppress(FileNotFoundError):
-            os.unlink(self.path(key))
+            # a file that was cut is listed with its wrong size, and a good copy may have replaced it since
+            if os.stat(self.path(key)).st_size == key.blob.size_bytes or not self._has_digest(key):
+                os.unlink(self.path(key))
+
+    def _has_digest(self, key: Key) -> bool:
+        return self.is_intact(Key(key.project, Blob(key.blob.sha256, os.stat(self.path(key)).st_size)))

@@ -142,6 +142,8 @@ class Holder:
         """Copy the file, and do not link it: its task may still have it open."""
         try:
             with self._open_result(result) as file:
+                if os.pread(file.fileno(), len(result.prefix), 0) != result.prefix:
+                    raise FileNotFoundError
                 while key not in self.store.blobs:
                     offset = self.store.offset(key)
                     if not (data := await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)):
@@ -157,7 +159,7 @@ class Holder:
         store, orders = self.store, Orders()
         while True:
             try:
-                await store.discard_abandoned()
+                await store.discard_idle()
                 if store.blobs or store.changed:
                     orders = await self._report()
             except TiflowError as error:

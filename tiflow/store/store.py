@@ -4,10 +4,10 @@ import asyncio
 import errno
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from typing import TypeVar
 
 import structlog
@@ -23,6 +23,9 @@ from tiflow.values import show_size
 T = TypeVar("T")
 
 ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a write
+IDLE_S = 3.0  #: the same if its room is needed
+EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: per project; the oldest ones make way
+DISTRUST_S = 10.0  #: minimum time between two checks that the readers of a project ask for
 
 log = structlog.get_logger()
 
@@ -36,6 +39,9 @@ class _Arrival:
         self.file = file
         self.active_s = time.monotonic()
 
+    def is_idle_for(self, seconds: float) -> bool:
+        return time.monotonic() - self.active_s > seconds
+
 
 class Store:
     """Errors name the holder by `name`. Methods raise NoSpace if the disk is full, and Unavailable if it fails."""
@@ -46,9 +52,11 @@ class Store:
         self.changed: dict[Key, None] = {}  #: blobs that the leader must be told of, whether they are here or not
         self.on_change = Wakeup()
         self._files = files
-        self._arrivals: dict[Key, _Arrival] = {}
+        self._expected: dict[str, dict[Key, None]] = {}  #: by project, the oldest first. They take no room yet
+        self._arrivals: dict[Key, _Arrival] = {}  #: blobs that have begun
+        self._distrusted_s: dict[str, float] = {}  #: by project
         self._checked: dict[Key, int] = {}  #: the stamps of files whose content is known to be right
-        self._hashing = threading.Lock()
+        self._hashing = [threading.Lock() for _ in range(16)]
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="tiflow-blobs")
         #: by project. It orders the changes of files, and is held until their thread is done
         self._locks: dict[str, asyncio.Lock] = {}
@@ -91,7 +99,7 @@ class Store:
     def _check(self, key: Key) -> bool:
         if self._files.stamp(key) == self._checked.get(key):
             return True
-        with self._hashing:  # many tasks may need the same file
+        with self._hashing[int(key.blob.sha256[0], 16)]:  # many tasks may need the same file
             if (stamp := self._files.stamp(key)) != self._checked.get(key):
                 self._checked.pop(key, None)
                 if not self._files.is_intact(key):
@@ -100,24 +108,28 @@ class Store:
         return True
 
     def distrust(self, key: Key) -> None:
-        self._checked.pop(key, None)
+        """Check a file again at its next use."""
+        if time.monotonic() - self._distrusted_s.get(key.project, -DISTRUST_S) >= DISTRUST_S and key in self.blobs:
+            self._distrusted_s[key.project] = time.monotonic()
+            self._checked.pop(key, None)
 
     async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
-        """Reserve disk space for those of the blobs that are not here, and return them. The others are reported
+        """Accept writes of those of the blobs that are not here, and return them. The others are reported
         again, which also protects them from an order to remove them that is under way."""
         keys = [Key(project, blob) for blob in blobs]
         self._note(key for key in keys if key in self.blobs)
         if not (missing := await self.missing(keys)):
             return []
         await self._run(lambda: self._files.make_directory(project))
+        if await self.lacks_bytes(missing):
+            await self.discard_idle(IDLE_S, missing)
         if lacks_bytes := await self.lacks_bytes(missing):
             size = show_size(sum(key.blob.size_bytes for key in missing))
             raise NoSpace(f"{self.name} has no room for {size}: its disk lacks {show_size(lacks_bytes)}")
-        for key in missing:
-            if key not in self.blobs:
-                arrival = self._arrivals.setdefault(key, _Arrival(Incoming(key.blob, self._files.path(key))))
-                arrival.active_s = time.monotonic()
-        self.on_change.set()
+        expected = self._expected.setdefault(project, {})
+        expected |= {key: None for key in missing if key not in self.blobs}
+        for key in list(islice(expected, max(0, len(expected) - EXPECTED_MAX))):
+            del expected[key]
         return missing
 
     async def write(self, project: str, parts: Sequence[Part]) -> None:
@@ -131,9 +143,16 @@ class Store:
         async with self._lock(project):
             todo = {Key(project, part.blob): part for part in parts}
             todo = {key: part for key, part in todo.items() if key not in self.blobs}
-            if not todo.keys() <= self._arrivals.keys():
+            expected = self._expected.get(project, {})
+            if not all(key in expected or key in self._arrivals for key in todo):
                 raise NotFound(f"{self.name} does not expect this data")
-            arrivals = {key: self._arrivals[key] for key in todo}
+            begun = [key for key in self._arrivals if key.project == project and key not in todo]
+            if len(begun) > ARRIVALS_MAX:
+                await self._discard(sorted(begun, key=lambda key: self._arrivals[key].active_s)[:-ARRIVALS_MAX])
+            arrivals = {
+                key: self._arrivals.setdefault(key, _Arrival(Incoming(key.blob, self._files.path(key))))
+                for key in todo
+            }
             try:
                 stamps = await self._run(lambda: self._append(todo, arrivals))
             except BaseException:
@@ -143,8 +162,11 @@ class Store:
                 arrival.active_s = time.monotonic()
                 if key in stamps:
                     del self._arrivals[key]
+                    expected.pop(key, None)
                     self.blobs[key], self._checked[key] = 0, stamps[key]
             self._note(stamps)
+            if any(part.offset == 0 for part in todo.values()):
+                self.on_change.set()  # the holder must begin to look for abandoned blobs
 
     def _append(self, parts: dict[Key, Part], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
         """Return the stamps of the blobs that are complete now."""
@@ -158,7 +180,7 @@ class Store:
                     file.append(memoryview(part.data)[file.offset - part.offset :])
                 except Damaged:
                     raise DamagedBlob(f"the data does not have the SHA-256 {key.blob.sha256}") from None
-                if file.offset == key.blob.size_bytes:
+                if file.is_complete:
                     stamps[key] = self._files.stamp(key)
         if stamps:
             sync_directory(self.directory(next(iter(stamps)).project))
@@ -216,23 +238,17 @@ class Store:
     def is_receiving(self) -> bool:
         return bool(self._arrivals)
 
-    async def discard_abandoned(self) -> None:
+    async def discard_idle(self, seconds: float = ABANDONED_S, but: Collection[Key] = ()) -> None:
+        """Remove the incomplete blobs that were not written to for some time."""
         for key, arrival in list(self._arrivals.items()):
-            if time.monotonic() - arrival.active_s > ABANDONED_S:
+            if arrival.is_idle_for(seconds) and key not in but:
                 async with self._lock(key.project):
-                    await self._discard([key])
+                    await self._discard([key] * arrival.is_idle_for(seconds))
 
     async def _discard(self, keys: list[Key]) -> None:
         """Remove incomplete blobs, and those that a failed write has completed."""
-        arrivals = {key: self._arrivals.pop(key) for key in keys if key in self._arrivals}
-
-        def discard() -> None:
-            for key, arrival in arrivals.items():
-                arrival.file.discard()
-                if arrival.file.offset == key.blob.size_bytes:
-                    self._files.remove(key)
-
-        await self._run(discard)
+        files = [self._arrivals.pop(key).file for key in keys if key in self._arrivals]
+        await self._run(lambda: [file.discard() for file in files])  # type: ignore[func-returns-value]
 
     def _note(self, keys: Iterable[Key]) -> None:
         self.changed.update(dict.fromkeys(keys))

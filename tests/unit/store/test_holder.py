@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tiflow.config.master import DataConfig
 from tiflow.errors import NoSpace, Unavailable
-from tiflow.master.blobs.catalog import Entry
+from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.keeper import Keeper
 from tiflow.rpc import api
@@ -19,7 +19,7 @@ from tiflow.spec.blobs import Key, Orders, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
-from tiflow.store.store import Store
+from tiflow.store.store import DamagedBlob, Store
 
 
 def key_of(data: bytes) -> Key:
@@ -102,6 +102,30 @@ async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Pat
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
     with pytest.raises(NoSpace, match="master m has no room for 20 bytes: its disk lacks 5 bytes"):
         await world.put(b"y" * 20)
+
+
+async def test_a_write_with_a_wrong_size_leaves_the_real_blob_alone(tmp_path: Path):
+    world = World(tmp_path)
+    real = await world.put(b"data")
+    forged = Blob(real.blob.sha256, 1)
+    await world.holder.expect("p", [forged])
+    with pytest.raises(DamagedBlob):
+        await world.holder.store.write("p", [Part(forged, 0, b"d")])
+
+    assert await world.holder.store.missing([real]) == []
+
+
+async def test_blobs_that_never_arrive_take_neither_room_nor_memory(tmp_path: Path):
+    world, catalog = World(tmp_path), Catalog()
+    world.files.room_bytes = lambda: 15
+    for number in range(10):
+        key = key_of(b"%10d" % number)
+        await world.holder.expect("p", [key.blob])
+        catalog.lease("lease", "p", [key], 1e9, 0)
+        catalog.end_lease("lease", 0)
+
+    assert world.has(await world.put(b"real data")) == (True, True)
+    assert (catalog.entries, catalog.needed_bytes["p"]) == ({}, 0)
 
 
 @settings(max_examples=50, deadline=None)

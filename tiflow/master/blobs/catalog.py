@@ -84,8 +84,11 @@ class Catalog:
         if (lease := self.leases.pop(id, None)) is not None:
             self._leased[lease.project] -= max(1, len(lease.keys))
             for key in lease.keys:
-                self.entries[key].leases -= 1
-                self.entries[key].touched_s = now_s
+                entry = self.entries[key]
+                entry.leases, entry.touched_s = entry.leases - 1, now_s
+                if not (entry.leases or entry.was_stored):  # or a client could fill the memory with mere names
+                    self.set_unneeded(key, entry)
+                    del self.entries[key]
 
     def check_quota(self, project: str, keys: Iterable[Key], quota_bytes: int) -> None:
         """Raise ResourceExhausted if the project may not need these blobs, too."""

@@ -38,6 +38,7 @@ FORGET_S = 60.0
 STOCK_MAX = 1_000_000  #: blobs of one holder
 START_S = 2.0  #: in which executors find a new leader
 BACKOFF_S = 5.0  #: time for which a holder gets no more copies after a failure
+NO_SPACE_S = 1.0  #: the same after it had no room
 REPAIRS_MAX = 4  #: requests to copy that are under way; more would take the network from tasks
 
 log = structlog.get_logger()
@@ -180,7 +181,7 @@ class Keeper:
     def note_failure(self, holder: str, size_bytes: int, error: TiflowError) -> None:
         if not isinstance(error, NoSpace):
             size_bytes, error = 0, NotFound(f"{self.name(holder)}: {error}")
-        self._failures[holder] = monotonic() + BACKOFF_S, size_bytes, error
+        self._failures[holder] = monotonic() + (NO_SPACE_S if size_bytes else BACKOFF_S), size_bytes, error
         log.warning("blobs_not_stored", throttle="blobs_not_stored", reason=str(error))
 
     def is_copying(self, key: Key) -> bool:
@@ -190,8 +191,12 @@ class Keeper:
         """Begin to copy blobs that are not safe. Raises the errors of `choose`, after it has begun the others."""
         alike: dict[tuple[str, bool, frozenset[str]], list[Key]] = {}
         for key in keys:
-            entry = self.catalog.entries[key]
-            if key not in self._copying and (holders := frozenset(filter(places.live.__contains__, entry.holders))):
+            entry = self.catalog.entries.get(key)
+            if (
+                entry
+                and key not in self._copying
+                and (holders := frozenset(filter(places.live.__contains__, entry.holders)))
+            ):
                 alike.setdefault((key.project, entry.is_scheduled, holders), []).append(key)
         failure = None
         for (project, _, holders), batch in alike.items():
@@ -271,7 +276,8 @@ class Keeper:
         deleted, self._deleted = self._deleted, set()
         places, unsafe, spare = self.places(), [], []
         async for key in in_slices(list(catalog.entries)):
-            entry = catalog.entries[key]
+            if (entry := catalog.entries.get(key)) is None:
+                continue
             catalog.forget_deleted(key, entry, deleted)
             if entry.leases or key in used or key in scheduled:
                 catalog.set_needed(key, entry, began_s)

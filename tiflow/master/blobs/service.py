@@ -93,10 +93,8 @@ class BlobService:
                         route = keeper.route(holder, partial(self._ticket, project=project, caller=caller))
                         return kept(missing=tuple(at for at, key in enumerate(keys) if key in lacking), target=route)
                     continue
-            except NoSpace as error:
-                raise ResourceExhausted(f"the cluster has no room for two copies: {error}; free disk space") from None
-            except NotFound as error:
-                return kept(problem=str(error))
+            except (NoSpace, NotFound) as error:
+                return kept(problem=str(error), is_full=isinstance(error, NoSpace))
             await keeper.wait(until_s - monotonic())
         return kept()
 
@@ -138,6 +136,9 @@ class BlobService:
 
     async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
         catalog, now_s = self._keeper.catalog, monotonic()
+        sessions = () if request.renew or request.end else self._reader.leader.sessions.values()
+        if old := next((session.name for session in sessions if not session.machine), ""):
+            raise FailedPrecondition(f"executor {old} has an older release; upgrade it")
         for id in request.end:
             catalog.end_lease(id, now_s)
         for id in request.renew:

@@ -35,7 +35,7 @@ TRACEBACK_CHARS_MAX = 64 << 10
 PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
-_SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
+SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
 
 
@@ -205,7 +205,7 @@ def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) ->
 
 def value_of(encoded: bytes) -> Any:
     """Return the value of an encoded outcome, or raise its exception, with the remote traceback as the cause."""
-    if encoded[:2] == _SUCCESS:
+    if encoded[:2] == SUCCESS:
         return pickle.loads(_decode_success(encoded)[1])
     outcome: Outcome = msgpack.decode(encoded)
     _, pickled, description, trace = outcome

@@ -110,7 +110,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
-        if issubclass(kind, _INPUTS):
+        if issubclass(kind, _INPUTS) or (kind.__module__ == "_asyncio" and kind.__name__ in ("Future", "Task")):
             return self._reduce_input(obj)
         if kind.__module__ == "partd.file":
             raise pickle.PicklingError(_DASK_SHUFFLE)
@@ -122,7 +122,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_input(self, obj: object) -> Any:
         if self._writer is None:
             raise packing.NeedsPackage(
-                f"a {type(obj).__name__} can only be passed to a task, which gets its value; use that value here"
+                f"a {type(obj).__name__} can only be an argument of a task, not a result; return its value instead"
             )
         self._writer.package.inputs.append(obj)
         return packing.input_at, (len(self._writer.package.inputs) - 1,)
