@@ -81,6 +81,18 @@ def test_a_call_with_large_values_sees_what_it_would_see_at_home(client: tiflow.
         assert future.result(LONG_S) == (True, bytearray, digest, (1_002, False, True, 2_004))
 
 
+def test_the_items_of_a_generator_keep_their_identity_with_a_large_function(client: tiflow.Client):
+    table = [[number] for number in range(30_000)]
+
+    def rows():
+        for row in table[:2]:
+            yield row
+            pool.submit(len, bytes(100_000)).result(LONG_S)
+
+    with client.executor() as pool:
+        assert list(pool.map(lambda row: row is table[row[0]], rows())) == [True, True]
+
+
 def test_calls_keep_their_order_whatever_their_size(client: tiflow.Client, tmp_path: Path):
     def note(number, _):
         with (tmp_path / "order").open("a") as file:

@@ -6,7 +6,6 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.client.uploads import Upload
@@ -90,11 +89,11 @@ class InputFuture(Future[Any]):
     outcome: bytes | Handle[Any] | None = None  #: if it was an input when it ended, and has succeeded
 
 
-class Packed(Struct, eq=False):
+class Packed:
     """A package whose inputs may be futures that are not done. Its blobs last as long as this object."""
 
-    package: Package
-    upload: Upload
+    def __init__(self, package: Package, upload: Upload) -> None:
+        self.package, self.upload = package, upload
 
     def __eq__(self, other: object) -> bool:
         """Whether the pickles are the same."""
