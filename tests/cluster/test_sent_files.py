@@ -76,6 +76,100 @@ def test_each_python_task_finds_the_project_as_it_was_sent(cluster: Cluster, pro
     assert outputs(client, job) == {(index, "results/out.txt"): b"%d" % index for index in range(24)} | changed
 
 
+#: what a module does at import, and its function. In a new process, each returns its index
+AS_THE_FIRST = {
+    "bytecode": ("", "put('p.py', f'X={i}'); os.utime('p.py', (1, 1)); return child('p', 'X')"),
+    "generated module": ("", "put('p.py', f'X={i}'); import p; os.remove('p.py'); return p.X"),
+    "late import": ("", "import lib; put('out/x', ''); return i"),
+    "change at import": ("put('data', '0')", "put('new', ''); return i + int(get('data'))"),
+    "directory at import": ("os.chdir('sub')", "return i + int(get('data'))"),
+    "same time": ("", "n = int(get('data')); edit('data', '9'); return i + n - 1"),
+    "open since import": ("log = open('log', 'a')", "log.write(str(i)); log.flush(); return int(get('log'))"),
+    "cached": ("log = cache(lambda: open('log', 'a'))", "print(i, file=log(), flush=True); return int(get('log'))"),
+    "mapped": ("m = mmap.mmap(os.open('data', os.O_RDWR), 1)", "n = int(m[:]); m[:] = b'9'; return i + n - 1"),
+}  # fmt: skip
+HELPERS = """
+import mmap, os, subprocess, sys
+from functools import cache
+from pathlib import Path
+
+def get(name): return Path(name).read_text()
+def put(name, text): Path(name).write_text(text)
+def child(a, b): return int(subprocess.check_output([sys.executable, "-Ec", f"import {a}; print({a}.{b})"]))
+def edit(name, text): old = os.stat(name); put(name, text); os.utime(name, ns=(old.st_atime_ns, old.st_mtime_ns))
+"""
+
+
+@pytest.mark.parametrize("case", AS_THE_FIRST)
+def test_each_task_gives_the_result_of_the_first_task_of_a_process(cluster: Cluster, project: Path, case: str):
+    at_import, body = AS_THE_FIRST[case]
+    write({"m.py": f"{HELPERS}{at_import}\ndef f(i): {body}", "lib.py": "import os; os.mkdir('out')"})
+    write({"data": "1", "sub/data": "0"})
+
+    job = cluster.client().run_python("m:f", range(10), working_dir=".", retries_max=0)
+
+    assert [result.value for result in job.results()] == list(range(10))
+
+
+def test_tasks_that_only_add_files_share_a_process(cluster: Cluster, project: Path):
+    write({"m.py": f"{HELPERS}os.mkdir('out')\ndef f(i): import colorsys; put('out/x', get(i)); return os.getpid()"})
+    write({".gitignore": "a", "a": "", "b": ""})
+
+    job = cluster.client().run_python("m:f", ["a", "b"] * 20, working_dir=".", inputs=["{item}"], outputs=["out"])
+
+    assert len({result.value for result in job.results()}) < 20
+
+
+def test_an_edit_that_keeps_size_and_time_is_an_output(cluster: Cluster, project: Path):
+    write({"m.py": f"{HELPERS}def f(i): edit(i, 'new')", "a": "old", "b": "old"})
+    argv = ["sh", "-c", 'touch -r "$0" time; printf new > "$0"; touch -r time "$0"', "{item}"]
+    client, options = cluster.client(), {"inputs": ["m.py", "b", "{item}"], "outputs": ["a", "b"]}
+
+    for job in (
+        client.run_command(argv, items=["a"], **options),
+        client.run_python("m:f", ["a"], working_dir=".", **options),
+    ):
+        job.wait()
+        assert outputs(client, job) == {(0, "a"): b"new"}
+
+
+def test_inputs_behind_a_link_leave_the_link_as_it_is(cluster: Cluster, project: Path):
+    write({"real/a": "", "real/b": "", "real/c": "", ".gitignore": "a\nc"})
+    os.symlink("real", "link")
+    os.symlink("loop", "loop")
+
+    job = cluster.client().run_command(["ls", "link/"], working_dir=".", inputs=["link/a"], result="stdout")
+
+    assert next(job.results()).value == "a\nb\n"
+
+
+NESTING = """
+import os, tiflow
+
+def inner(_):
+    return os.path.getsize("large"), open("made").read()
+
+def outer(addresses):
+    from tiflow.client.working_dir import list_files
+
+    with open("made", "w") as file:
+        file.write("by the task")
+    with tiflow.Client(addresses) as client, client.executor() as pool:
+        values = [pool.submit(inner, 0).result(), next(client.run_python("nesting:inner", [0]).results()).value]
+    return [list(one) for one in values], [one.kind for one in list_files(os.getcwd()) if one.name == "large"]
+"""
+
+
+def test_the_jobs_of_a_task_get_its_copy(cluster: Cluster, project: Path, monkeypatch):
+    monkeypatch.setattr(packs, "COPIED_BYTES_MAX", 1_000_000)
+    write({"nesting.py": NESTING, "large": "x" * 2_000_000})
+
+    job = cluster.client().run_python("nesting:outer", [cluster.master_addrs], working_dir=".", retries_max=0)
+    shutil.rmtree(project)
+
+    assert list(next(job.results()).value) == [[[2_000_000, "by the task"]] * 2, [packs.FILE]]
+
+
 def test_a_job_file_sends_its_script_and_the_file_of_each_task(cluster: Cluster, project: Path):
     write({"lib/greeting": "hello", "jobs/data/1.csv": "one", "jobs/data/[2].csv": "two", ".gitignore": "data/"})
     write({"jobs/run.sh": 'echo $(cat ../lib/greeting - "$1") data/*; echo x >> ../lib/greeting; cp "$1" out.csv'})

@@ -53,7 +53,7 @@ class CommonOptions(TypedDict, total=False):
     #: environment variables with secret values, such as ``{"DB_PASSWORD": "payroll/db"}``; see `Secrets`
     secrets: Mapping[str, str]
     #: directory of the project, such as ``"."``. It is sent without what .gitignore lists, and tasks run in a copy of
-    #: it and import from there
+    #: it and import from there. In a task, Python jobs get its copy by default, and ``""`` sends nothing
     working_dir: str | os.PathLike[str]
     #: relative names or patterns of further files to send, such as ``["data/*.csv", "{item}"]``. Each task finds its
     #: own under the same names
@@ -166,12 +166,14 @@ def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any)
         grace_ms=milliseconds(options, "grace_s", 5),
         limits=options.get("limits", Limits()),
         secrets=dict(options.get("secrets", {})),
-        files=_files(options),
+        files=_files(options, work),
         **_with_packages(fields, work, options.get("env")),
     )
 
 
-def _files(options: Mapping[str, Any]) -> Files | None:
+def _files(options: Mapping[str, Any], work: Work) -> Files | None:
+    if running.working_dir and isinstance(work, Python | Call):
+        options = {"working_dir": running.working_dir, **options}
     if options.keys().isdisjoint(("working_dir", "inputs", "stdin")):
         return None
     working_dir, inputs, stdin = (

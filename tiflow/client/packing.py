@@ -73,6 +73,10 @@ class Packer:
     def _add(self, task: int, sources: Sequence[Source], label: str) -> None:
         large = packs.choose_large([source.size_bytes for source in sources])
         for at, source in enumerate(sources):
+            if source.name.count("/") >= packs.DEPTH_MAX:
+                raise InvalidArgument(
+                    f"{label}: {source.name:.80}… must be at most {packs.DEPTH_MAX} directories deep; send an archive"
+                )
             if source.kind == packs.LINK:
                 entry = Entry(task, source.kind, source.name, target=source.path)
             elif at in large:

@@ -43,6 +43,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         shared = inputs.shared_inputs(files, places.start)
         own = inputs.own_inputs(group, files, places.start)
         work = places.map_work(group.work, [code, shared, *own]) if files.has_directory else group.work
+        code, shared, own = _merge(places.root, code, shared, own)
         if files.has_directory:
             packer.add_shared([*code, *[Source(packs.DIRECTORY, places.start)] * bool(places.start)], "working_dir")
         if isinstance(work, Python | Call):
@@ -62,6 +63,35 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         files=replace(files, stdin="", stdin_data=b"", start=places.start, is_sent=True),
         attachments=(*group.attachments, *packer.attachments),
     )
+
+
+def _merge(
+    root: str, code: list[Source], shared: list[Source], own: list[list[Source]]
+) -> tuple[list[Source], list[Source], list[list[Source]]]:
+    """Return the same files so that none replaces another. An input behind a link of `code` goes where the link
+    leads. If that is outside of the copy, the input is sent instead of the link."""
+    links = {one.name for one in code if one.kind == packs.LINK}
+    replaced: set[str] = set()
+
+    def place(source: Source) -> Source:
+        parts, at = source.name.split("/"), 0
+        while links and (at := at + 1) <= len(parts):
+            if (link := "/".join(parts[:at])) in links:
+                if not (target := PurePath(os.path.realpath(f"{root}/{link}"))).is_relative_to(root):
+                    replaced.add(link)
+                    break
+                parts, at = [*target.relative_to(root).parts, *parts[at:]], 0
+        return source._replace(name="/".join(parts)) if links else source
+
+    def new(sources: list[Source], known: set[str]) -> list[Source]:
+        placed = {one.name: one for one in map(place, sources) if one.name or one.kind == packs.STDIN}
+        return [one for name, one in placed.items() if name not in known]
+
+    known = {one.name for one in code} - links
+    shared = new(shared, known)
+    known |= {one.name for one in shared}
+    own = [new(sources, known) for sources in own]
+    return [one for one in code if one.name not in replaced], shared, own
 
 
 class _Places:

@@ -21,7 +21,7 @@ def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
     """Like `ship_job`, for one group. A pool calls it once, for the fields that all its groups have in common."""
     if group.files is not None:
-        from tiflow.client.sent_files import ship_files  # only now, because it imports pathspec
+        from tiflow.client.sent_files import ship_files  # only now: most jobs do not need it
 
         group = ship_files(group, upload)
     return _with_pages(_with_packages(group, upload), upload)

@@ -6,12 +6,10 @@ import re
 import stat
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import chain
 from pathlib import Path
-from typing import Any, TypeAlias
 
-from pathspec import GitIgnoreSpec
-
+from tiflow.client.ignore_rules import Rule, is_ignored, parse
 from tiflow.client.packing import Source, file_source
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
@@ -29,9 +27,8 @@ _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", 
 _KEY_BYTES_MAX = 16 << 10
 _is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
-
-#: the directories of ignore files, with a slash at the end, and their patterns; the innermost first
-Rules: TypeAlias = tuple[tuple[str, GitIgnoreSpec], ...]
+#: the target of a link that stands for a large file in the copy of a task; see `exec.layout`
+_is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 
 
 def list_files(root: str) -> list[Source]:
@@ -71,14 +68,18 @@ def _walk(root: str) -> Iterator[Source]:
     pending, settings = [(root, _outer_rules(root))], os.path.realpath(config_dir())
     while pending:
         directory, rules = pending.pop()
-        rules = _rules_in(directory) + rules
+        rules += _rules_in(directory)
         for found in sorted(os.scandir(directory), key=lambda one: one.name):
             is_directory = found.is_dir(follow_symlinks=False)
-            if found.name in _NEVER or _is_ignored(found.path + "/" * is_directory, rules):
+            if found.name in _NEVER or is_ignored(found.path, rules, is_directory=is_directory):
                 continue
-            if found.is_dir() and (found.path == settings or _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)):
+            if found.path == settings or (
+                os.path.isdir(found.path) and _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)
+            ):
                 continue
             name, status = found.path[len(root) :].lstrip("/"), found.stat(follow_symlinks=False)
+            if stat.S_ISLNK(status.st_mode) and _is_stored(os.readlink(found.path)):
+                status = found.stat()
             if is_directory:
                 pending.append((found.path, rules))
                 yield Source(packs.DIRECTORY, name)
@@ -101,31 +102,29 @@ def _link_target(link: str, root: str) -> str:
     )
 
 
-def _outer_rules(root: str) -> Rules:
-    """Return the rules that a repository has above `root`. Those that ignore `root` itself are left out."""
-    parents = [Path(root), *Path(root).parents]
-    top = next((at for at, one in enumerate(parents) if (one / ".git").exists()), None)
+def _outer_rules(root: str) -> tuple[Rule, ...]:
+    """Return the rules that a repository has above `root`. If they ignore `root` itself, the files that do so are
+    left out."""
+    parents = [str(one) for one in (Path(root), *Path(root).parents)]
+    top = next((at for at, one in enumerate(parents) if os.path.exists(f"{one}/.git")), None)
     if top is None:
         return ()
-    rules = [rule for parent in parents[1 : top + 1] for rule in _rules_in(str(parent))]
-    rules += _rules_in(str(parents[top]), (".git/info/exclude",))
-    return tuple(rule for rule in rules if not (top and _is_ignored(f"{root}/", (rule,))))
+    files = [_rules_in(parents[top], (".git/info/exclude",)), *map(_rules_in, parents[top:0:-1])]
+
+    def ignores_root(rules: tuple[Rule, ...]) -> bool:
+        return any(
+            is_ignored(one, tuple(rule for rule in rules if one.startswith(rule.directory)), is_directory=True)
+            for one in parents[:top]
+        )
+
+    if ignores_root(tuple(chain(*files))):
+        files = [rules for rules in files if not ignores_root(rules)]
+    return tuple(chain(*files))
 
 
-def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> Rules:
-    patterns: list[Any] = []
-    for path in filter(os.path.isfile, (f"{directory}/{name}" for name in names)):
-        for line in Path(path).read_text("utf-8-sig", "surrogateescape").splitlines():
-            with suppress(ValueError, re.error):  # git skips invalid patterns, too
-                patterns += GitIgnoreSpec.from_lines([line]).patterns
-    return ((os.path.join(directory, ""), GitIgnoreSpec(patterns)),) if patterns else ()
-
-
-def _is_ignored(path: str, rules: Rules) -> bool:
-    for directory, spec in rules:
-        if (verdict := spec.check_file(path[len(directory) :]).include) is not None:
-            return verdict
-    return False
+def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[Rule, ...]:
+    paths = filter(os.path.isfile, (f"{directory}/{name}" for name in names))
+    return tuple(rule for path in paths for rule in parse(Path(path).read_bytes(), directory))
 
 
 def _is_one_of(directory: str, kinds: tuple[tuple[str, ...], ...]) -> bool:

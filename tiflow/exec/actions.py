@@ -28,6 +28,7 @@ class Assignment(Struct, frozen=True):
     is_ready: bool = True  #: whether the tasks can start; see `preparing`
     blob_dir: str = ""  #: directory in which tasks can read the blobs of `spec.attachments`, by their SHA-256
     packs: tuple[Pack, ...] = ()  #: the files of the tasks; see `task_files`
+    reserve_bytes: int = 0  #: disk space that the copies of these files must leave free
     variables: dict[str, str] = {}  #: environment variables that the preparation has added
 
     def mask(self) -> Mask:

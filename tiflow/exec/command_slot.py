@@ -122,12 +122,13 @@ class CommandSlot:
         start = self.run.assignment.start_in_copy
         return f"{self.work_dir}/{start}" if start else self.work_dir
 
-    def packs(self) -> tuple[list[str], int, str] | None:
+    def packs(self) -> tuple[list[str], int, str, int, bool] | None:
         """Return the arguments of `unpacking.unpack_for_command`; None: the command gets no files."""
         task, index = self.run.assignment, self.run.start
         if not task.packs:
             return None
-        return [one.path for one in task.packs if not one.stop or one.start <= index < one.stop], index, self.work_dir
+        paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
+        return paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs)
 
     def close_child_fds(self) -> None:
         """Close the descriptors that the guardian has received."""

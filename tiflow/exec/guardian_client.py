@@ -124,7 +124,7 @@ class GuardianClient:
         *,
         grace_ms: int = 0,
         timeout_ms: int = 0,
-        packs: tuple[list[str], int, str] | None = None,
+        packs: tuple[list[str], int, str, int, bool] | None = None,
     ) -> None:
         """Start a command or a member.
 

@@ -220,7 +220,8 @@ async def _serve(
     environments = Environments(config, settings, guardian, boxes)
     steps: list[Step] = [blobs.prepare, task_files.prepare, environments.prepare]
     runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
-    environments.in_use = runner.assignments
+    environments.in_use = task_files.in_use = runner.assignments
+    task_files.has_free_slot = lambda: agent.busy_slots < agent.slots
     runner.attach(
         on_death=partial(_restart_without_guardian, runner, guardian, restart, sandboxed=sandbox.protects_guardian)
     )

@@ -14,7 +14,7 @@ from typing import BinaryIO, TypedDict
 
 from tiflow.exec import layout
 from tiflow.exec.trees import make_writable, open_regular
-from tiflow.exec.unpacking import is_unchanged
+from tiflow.exec.unpacking import end_ns, is_unchanged
 from tiflow.spec.packs import BYTECODE_DIR
 
 FILES_MAX = 10_000  #: number of files that are kept for one attempt
@@ -42,10 +42,11 @@ def collect(
     files = size = left_size = 0
     left: list[str] = []
     beyond: list[str] = []
+    unpacked_ns = end_ns(directory) if patterns and start is not None else None
     for whole in _files(directory):
         path = f"{directory}/{whole}"
         status = os.lstat(path)
-        if start is not None and (is_unchanged(whole, status) or BYTECODE_DIR in whole.split("/")):
+        if start is not None and (is_unchanged(whole, status, unpacked_ns) or BYTECODE_DIR in whole.split("/")):
             continue
         name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
         is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")

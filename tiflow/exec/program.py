@@ -79,9 +79,9 @@ def become(
         raise CannotStart(f"program {program!r} could not be started: {error}") from None
 
 
-def _unpack(paths: list[str], task: int, directory: str) -> None:
+def _unpack(paths: list[str], task: int, directory: str, reserve_bytes: int, has_outputs: bool) -> None:
     try:
-        unpacking.unpack_for_command(paths, task, directory)
+        unpacking.unpack_for_command(paths, task, directory, reserve_bytes, has_outputs)
     except OSError as error:
         raise CannotStart(f"the files of this task cannot be unpacked: {error}", final=False) from None
 

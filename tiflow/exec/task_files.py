@@ -5,6 +5,7 @@ nothing incomplete is ever used.
 """
 
 import asyncio
+import errno
 import os
 import time
 from collections.abc import Callable
@@ -13,8 +14,8 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from tiflow.errors import NotFound, TiflowError, Unavailable
-from tiflow.exec import layout
+from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
+from tiflow.exec import layout, unpacking
 from tiflow.exec.actions import Assignment
 from tiflow.exec.boxes import REMOVER
 from tiflow.exec.earlier_outputs import EarlierGroup, Output
@@ -23,7 +24,7 @@ from tiflow.exec.trees import remove_tree
 from tiflow.rpc.channels import Channels
 from tiflow.spec import packs
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import TASK_FILES_MAX, OutputsOf
+from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
 from tiflow.spec.packs import Entry, Pack
 from tiflow.values import show_size
 
@@ -60,6 +61,8 @@ class TaskFiles:
         #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
         self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
         self._preparing = 0
+        self.in_use: Callable[[], list[Assignment]] = list  #: returns the assignments of tasks and worker processes
+        self.has_free_slot: Callable[[], bool] = lambda: True
         remove_tree(self._root)
 
     async def prepare(self, assignment: Assignment) -> Assignment:
@@ -73,7 +76,21 @@ class TaskFiles:
             found += [await self._outputs_of(source, assignment) for source in files.outputs_of]
         finally:
             self._preparing -= 1
-        return replace(assignment, packs=tuple(found))
+        await self._check_room_for_copy(assignment)
+        return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
+
+    async def _check_room_for_copy(self, assignment: Assignment) -> None:
+        """Refuse tasks if not even one copy of what all of them get would fit. `unpacking` knows the exact size, and
+        checks it again, but by then the attempt has begun."""
+        group = assignment.job_uid, assignment.group
+        copies_now = isinstance(assignment.spec.work, Command) and self.has_free_slot()
+        if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self.in_use()):
+            return  # they may get a copy that exists, or its space
+        needed = sum(
+            one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
+        )
+        if needed and assignment.start_in_copy is not None and (free := await self._free_bytes()) < needed:
+            raise NoSpace(unpacking.lack_of_room(needed, free))
 
     async def run(self) -> None:
         """Remove what is no longer needed, until canceled."""
@@ -105,7 +122,9 @@ class TaskFiles:
                 return await self._try(group, assignment, same_index=source.same_index)
             except NotFound as error:
                 raise CannotRun(f"{what} are incomplete: {error}; submit the job again") from None
-            except OSError as error:
+            except (NoSpace, OSError) as error:
+                if isinstance(error, NoSpace) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise NoSpace(f"{what} cannot be fetched: {error}; free disk space there") from None
                 raise OSError(f"{what} cannot be fetched: {error}") from None
             except TiflowError as error:
                 if time.monotonic() > (until_s := until_s or time.monotonic() + WAIT_S_MAX):
@@ -157,10 +176,13 @@ class TaskFiles:
             await asyncio.wait(fetching)
 
     async def _check_room(self) -> None:
-        disk = await asyncio.to_thread(os.statvfs, self._root)
-        needed = sum(one.missing_bytes for one in self._downloads.values())
-        if (free := disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes) < needed:
-            raise OSError(f"this executor needs {show_size(needed)} of disk space, and has {show_size(max(free, 0))}")
+        free = await self._free_bytes()
+        if free < (needed := sum(one.missing_bytes for one in self._downloads.values())):
+            raise NoSpace(f"this executor needs {show_size(needed)} of disk space, and has {show_size(max(free, 0))}")
+
+    async def _free_bytes(self) -> int:
+        disk = await asyncio.to_thread(os.statvfs, os.path.dirname(self._root))
+        return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes
 
 
 def _write_pack(directory: str, top: str, outputs: list[Output], tasks: range | None) -> None:

@@ -238,6 +238,8 @@ class Worker:
         run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
         at = ENDS_AT
         for count, index in enumerate(range(batch.start, batch.stop), 1):
+            if self._sent is not None and not self._sent.is_reusable():
+                break  # a new process runs the rest
             words[STARTED_NS] = boot_ns()
             words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
             if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
@@ -280,7 +282,7 @@ class Worker:
         os.write(self._fd, b".")
 
     def _must_recycle(self) -> bool:
-        if 0 < self._settings.tasks_max <= self._tasks:
+        if 0 < self._settings.tasks_max <= self._tasks or (self._sent is not None and not self._sent.is_reusable()):
             return True
         if not self._settings.growth_bytes_max:
             return False
@@ -366,7 +368,7 @@ class Worker:
             if self._fd < 0:  # a child that an import or an initializer has forked
                 exit_process()
             if self._sent is not None:
-                self._sent.spare_imports()
+                self._sent.keep_imports()
             started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
             older = unfinished.threads.copy()
             try:

@@ -142,6 +142,7 @@ class WorkerProcess:
                 variables | self.box.variables | assignment.secrets,
                 assignment.traceparents,
                 assignment.blob_dir,
+                assignment.reserve_bytes,
             )
         )
         data = worker.LENGTH.pack(len(body)) + body

@@ -21,6 +21,7 @@ KINDS = FILE, PROGRAM, DIRECTORY, LINK, STDIN, LARGE
 COPIED_BYTES_MAX = 32 << 20  #: size of the files that a task gets as copies, the smallest first
 SMALL_BYTES_MAX = 1 << 20  #: such files are always copied, because a job can have only a few thousand blobs
 BYTECODE_DIR = "__pycache__"
+DEPTH_MAX = 256  #: levels of directories in a name
 _SIZE = struct.Struct(">Q")
 _INDEX_BYTES_MAX = 64 << 20
 
@@ -79,11 +80,21 @@ def is_below(name: str) -> bool:
     return "\0" not in name and {"", ".", ".."}.isdisjoint(name.split("/"))
 
 
+def _is_file_name(text: str) -> bool:
+    try:
+        text.encode(errors="surrogateescape")
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
 def _is_valid(entry: Entry) -> bool:
     return (
         tuple(map(type, entry)) == (int, str, str, int, int, str)
         and entry.kind in KINDS
         and (entry.kind == STDIN or is_below(entry.name))
+        and entry.name.count("/") < DEPTH_MAX
+        and _is_file_name(entry.name + entry.target)
         and 0 <= entry.offset <= entry.offset + entry.size_bytes < 1 << 62
         and "\0" not in entry.target
         and (entry.kind == LINK or "/" not in entry.target)

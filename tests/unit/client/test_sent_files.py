@@ -2,20 +2,26 @@
 
 import hashlib
 import os
+import random
+import shutil
+import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tiflow.client import working_dir
 from tiflow.client.sent_files import ship_files
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec import unpacking
+from tiflow.exec.actions import Assignment
+from tiflow.exec.task_files import TaskFiles
 from tiflow.spec import packs
 from tiflow.spec.items import items_encode
-from tiflow.spec.model import Blob, Command, Files, GroupSpec, Python, Work
+from tiflow.spec.model import Attachment, Blob, Command, Files, GroupSpec, Python, Work
 from tiflow.spec.packs import Entry
 
 
@@ -46,6 +52,61 @@ def test_ignored_files_environments_and_keys_stay_here(tmp_path: Path):
     write(tmp_path / "app", sent | dict.fromkeys(left, "") | keys)
 
     assert {one.name for one in working_dir.list_files(f"{tmp_path}/app") if one.kind == packs.FILE} == set(sent)
+
+
+NAMES = ["a.py", "x.csv", "data/k.py", "data/x.csv", "data/sub/k.py", "src/data/k.py", "src/a.py", "a\nb.csv", "[a]"]
+NAMES += ["#a", "!a", "a ", "é.py", "-", "7.py", "sub"]
+PATTERNS = ["*", "*/", "*.py", "data/", "data/*", "data/**", "data/k.py", "data/sub/", "/data", "*.csv", "data/**/"]
+PATTERNS += ["src", "/*", "**/sub", "data/**/*.py", "sub/", "data/**/*", "**", "**/", "/**/k.py", "*/k.py", "d**a"]
+PATTERNS += ["?.py", "??.py", "[a-k].py", "[!a].py", "[^k-a].py", "[[:digit:]]*", "[[:no:]]*", "[a", r"\[a]", "[]-]"]
+PATTERNS += [r"\#a", "#a", r"\!a", "a\\", "data[/]k.py", "data//k.py", "/", r"a\ ", "a.py  ", "x.csv\r"]
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_the_files_are_those_that_git_does_not_ignore(tmp_path: Path):
+    rng, apps = random.Random(1), [tmp_path / str(number) for number in range(250)]
+    for app in apps:
+        write(app, dict.fromkeys(NAMES, ""))
+        for name, most in ((".gitignore", 4), ("data/.gitignore", 1)):
+            lines = rng.sample(PATTERNS, rng.randint(most // 2, most))
+            write(app, {name: "\n".join(rng.choice(["", "!"]) + line for line in lines)})
+    write(tmp_path, {".gitignore": "*\n!*/\n!*.*\n!/*[0-7]/*"})
+    git = ["git", "-C", str(tmp_path), "-c", f"core.excludesFile={os.devnull}"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    listed = os.fsdecode(subprocess.check_output([*git, "ls-files", "-zo", "--exclude-standard"])).split("\0")
+
+    for app in apps:
+        sent = {f"{app.name}/{one.name}" for one in working_dir.list_files(str(app)) if one.kind == packs.FILE}
+        assert sent == {one for one in listed if one.startswith(f"{app.name}/")}, (app / ".gitignore").read_text()
+
+
+def test_a_deep_name_is_refused_before_anything_is_made(tmp_path: Path):
+    (tmp_path / "pack").write_bytes(packs.encode_index([Entry(-1, "directory", "a/" * 20_000 + "a")]))
+
+    with pytest.raises(OSError, match="invalid entry"):
+        packs.read_index(f"{tmp_path}/pack")
+
+
+@pytest.mark.parametrize(("free_mib", "written_mib"), [([13], 0), ([9999, 14, 10], 2)])
+def test_a_copy_leaves_the_reserve_free(tmp_path: Path, monkeypatch, free_mib: list[int], written_mib: int):
+    (tmp_path / "pack").write_bytes(bytes(4 << 20) + packs.encode_index([Entry(-1, "file", "a", 0, 4 << 20)]))
+    (tmp_path / "task").mkdir()
+    disks = (os.statvfs_result((0, 1 << 20, 0, 0, free, 0, 0, 0, 0, 0)) for free in free_mib)
+    monkeypatch.setattr(os, "statvfs", lambda _: next(disks))
+
+    with pytest.raises(OSError, match=r"needs 5 MiB of disk space.*free disk space"):
+        unpacking.unpack_for_command([f"{tmp_path}/pack"], 0, f"{tmp_path}/task", 10 << 20)
+
+    assert sum(one.stat().st_size for one in (tmp_path / "task").iterdir()) == written_mib << 20
+
+
+async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tmp_path: Path):
+    (tmp_path / "public").mkdir()
+    pack = Attachment(Blob("0" * 64, 1 << 60), "pack")
+    spec = GroupSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
+
+    with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
+        await TaskFiles(str(tmp_path), 0, Mock(), Mock(), bool).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
 
 
 def test_the_blob_depends_on_content_and_executable_bits_only(tmp_path: Path):
@@ -106,6 +167,7 @@ def test_errors_name_the_files_and_the_remedy(tmp_path: Path):
         [Entry(-1, "link", "a", target="../escaped"), Entry(-1, "file", "a")],
         [Entry(-1, "file", "a", 0, 1 << 50)],
         [Entry(-1, "file", "a", "0")],
+        [Entry(-1, "file", "\ud800")],
     ],
 )
 def test_a_hostile_pack_stays_in_its_directory(tmp_path: Path, entries: list[Entry]):
