@@ -161,9 +161,35 @@ time.sleep(600)
     job = client.run_python("builtins:abs", [1], env=["slow"])
 
     eventually(lambda: "executor e1 builds the environment" in client.get(job.id).waiting)
+    eventually(lambda: "building" in [event.kind for event in client.events(job.id)])
     assert eventually((tmp_path / "lock").read_text, retry=(FileNotFoundError,)) == "refused\n"
     job.cancel()
     subprocess.run(["flock", tmp_path / "lock", "true"], check=True, timeout=60)
+    noted = [event.message for event in client.events(job.id) if event.kind == "building"]
+    assert noted == ["executor e1 builds the environment"]
+
+
+def test_errors_say_what_the_job_lacks(cluster: Cluster, wheels: Path, tmp_path: Path, monkeypatch):
+    make_wheel(wheels, "numpy", "0.1")
+    monkeypatch.chdir(tmp_path)
+    client, numpy = cluster.client(), pytest.importorskip("numpy")
+    with client.executor(env=["numpy==0.1"], working_dir=".") as pool:
+        for size in (1, 100_000):
+            error = pool.submit(len, numpy.ones(size)).exception(60)
+            assert f"the executor has numpy==0.1, and this process numpy=={numpy.__version__}" in str(error)
+
+        error = pool.submit(__import__, "later").exception(60)
+        assert repr(error) == """ModuleNotFoundError("No module named 'later'")"""
+        assert "add its package to env = [numpy==0.1]; if it is your own code, open a new pool" in error.__notes__[0]
+        assert "name it in `inputs`" in pool.submit(open, "a.csv").exception(60).__notes__[0]
+        assert not hasattr(pool.submit(open, "/a.csv").exception(60), "__notes__")
+    with pytest.raises(tiflow.TaskFailed, match=r'in `env`; if it is your own code, send it with working_dir="."'):
+        client.run(__import__, "later", retry=tiflow.RetryPolicy(1))
+    with pytest.raises(TypeError, match="a pool keeps no files"):
+        client.executor(outputs=["*"])
+
+    Path("pyproject.toml").write_text('[project]\nname = "a"\nversion = "1"\nrequires-python = ">=4"')
+    assert 'requires-python = ">=4"' in client.run_command(["true"], env="pyproject.toml").wait(timeout_s=60).error
 
 
 def test_a_build_that_was_lost_with_its_executor_is_no_failed_attempt(cluster: Cluster, wheels: Path, tmp_path: Path):
@@ -217,7 +243,7 @@ def test_prebuilt_environments_and_the_packages_of_the_client(cluster: Cluster, 
     path = last_resort.entries([f"{venv}/{SITE}"])
     assert file_of("mine", path=path) == f"{venv}/{SITE}/mine.py"
     assert not file_of("click", path=path).startswith(str(venv))
-    with pytest.raises(tiflow.TaskFailed, match="name its package in `env`"):
+    with pytest.raises(tiflow.TaskFailed, match=r"add its package to env = \[shop\]"):
         next(client.run_python("mine:f", [1], path=path, env=["shop"]).results())
 
 

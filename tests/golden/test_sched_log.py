@@ -43,6 +43,7 @@ from tiflow.sched.commands import (
     FireSchedule,
     ImportJobs,
     MarkState,
+    NoteBuild,
     PauseJob,
     PauseSchedule,
     Place,
@@ -378,6 +379,7 @@ class Recorder:
         self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
         self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
         self.propose(*(RegisterExecutor("uid-9", where, "e9", "h9:1", 1, location=where) for where in "ab"))
+        self.propose(NoteBuild(state.jobs["rare-now"].uid, "e9"))
         self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
 
     def register(self, number: int, boot: int) -> None:

@@ -22,7 +22,7 @@ FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task
 
 def shared_inputs(files: Files, start: str) -> list[Source]:
     """Return what all tasks get. `start`: where they start in their directory."""
-    patterns = [one for one in files.inputs if not placeholders.has_any(one)]
+    patterns = [_expanded(one, files.base) for one in files.inputs if not placeholders.has_any(one)]
     found = _matches(patterns, files.base, start)
     if files.stdin_data:
         found.append(Source(packs.STDIN, "", size_bytes=len(files.stdin_data), data=files.stdin_data))
@@ -33,7 +33,7 @@ def shared_inputs(files: Files, start: str) -> list[Source]:
 
 def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]:
     """Return what each task gets in addition; [] if nothing depends on the task."""
-    patterns = [one for one in files.inputs if placeholders.has_any(one)]
+    patterns = [_expanded(one, files.base) for one in files.inputs if placeholders.has_any(one)]
     has_stdin = placeholders.has_any(files.stdin + files.stdin_file)
     if not (patterns or has_stdin):
         return []
@@ -51,6 +51,12 @@ def own_inputs(group: GroupSpec, files: Files, start: str) -> list[list[Source]]
         if (count := count + len(found)) > FILES_MAX or group.count > FILES_MAX:
             raise InvalidField(key, f"must be at most {FILES_MAX} files for all tasks together; split the job")
     return tasks
+
+
+def _expanded(pattern: str, base: str) -> str:
+    """Replace `~`. Tasks know their files only by relative names."""
+    path = os.path.expanduser(pattern) if pattern.startswith("~") and "\0" not in pattern else pattern
+    return pattern if path == pattern else path.removeprefix(os.path.join(base, ""))
 
 
 def _items(group: GroupSpec, templates: Sequence[str]) -> Iterator[str]:
@@ -82,7 +88,7 @@ class _PathLoader(pickle.Unpickler):
 
 def _stdin(text: str, file: str, base: str) -> list[Source]:
     if file:
-        if not stat.S_ISREG((status := os.stat(path := os.path.join(base, file))).st_mode):
+        if not stat.S_ISREG((status := os.stat(path := os.path.join(base, os.path.expanduser(file)))).st_mode):
             raise InvalidField("stdin_file", "must be a regular file", path)
         return [Source(packs.STDIN, "", path, status.st_size)]
     data = text.encode(errors="surrogateescape")

@@ -49,11 +49,12 @@ if TYPE_CHECKING:
     from tiflow.client.blobs import Blobs
     from tiflow.client.uploads import Upload
     from tiflow.rpc import tiflow_pb2 as pb
-    from tiflow.spec.python import calls
+    from tiflow.spec.python import calls, hints
 else:  # most commands do not need them
     pb = Deferred("tiflow.rpc.tiflow_pb2")
     shipping = Deferred("tiflow.client.shipping")
     calls = Deferred("tiflow.spec.python.calls")
+    hints = Deferred("tiflow.spec.python.hints")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
@@ -563,7 +564,7 @@ class JobMethods(ClusterMethods):
         try:
             for result in collector.ordered() if ordered else collector.arrivals():
                 if not (outcomes or result.ok):
-                    raise TaskFailed(result.error, id, result.group, result.index)
+                    raise TaskFailed(hints.with_own_versions(result.error), id, result.group, result.index)
                 yield result
                 del result  # free its memory while waiting for the next one
         finally:

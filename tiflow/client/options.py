@@ -111,6 +111,10 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
     """
     hints = _hints(known)
     for name, value in options.items():
+        if name == "outputs" and known is PoolOptions:
+            raise TypeError(
+                "unexpected keyword argument 'outputs': a pool keeps no files; return them, or use run_python"
+            )
         if name not in hints:
             near = difflib.get_close_matches(name, hints, n=1)
             hint = f"; did you mean {near[0]}?" if near else f"; options are {', '.join(sorted(hints))}"
@@ -194,7 +198,7 @@ def _files(options: Mapping[str, Any], work: Work) -> Files | None:
         ) from None
     files = Files(
         base,
-        working_dir and os.path.abspath(working_dir),
+        working_dir and os.path.abspath(os.path.expanduser(working_dir)),
         tuple(inputs),
         stdin=stdin if isinstance(stdin, str) else "",
         stdin_data=stdin if isinstance(stdin, bytes) else b"",

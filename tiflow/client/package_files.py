@@ -17,7 +17,10 @@ def read_package_files(path: str) -> bytes:
     """Return the blob from which executors build the environment. Raises InvalidArgument."""
     name = os.path.basename(path)
     if name == LOCK:
+        from tiflow.client.stale_lock import warn_if_stale  # only now, because it imports packaging
+
         files = {LOCK: _read(path), PROJECT: _read(os.path.join(os.path.dirname(path), PROJECT))}
+        warn_if_stale(path, files[LOCK].replace("\r\n", "\n"), files[PROJECT])
     elif name == PROJECT:
         files = {PROJECT: _project(path)}
     elif name.endswith(".toml") or name in ("poetry.lock", "Pipfile.lock", "pdm.lock"):

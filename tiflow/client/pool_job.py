@@ -52,9 +52,9 @@ from tiflow.spec.model import (
     JobSpec,
     decode_results,
 )
-from tiflow.spec.python import calls, pickler
+from tiflow.spec.python import calls, hints, pickler
 from tiflow.spec.validate import check_job
-from tiflow.spec.views import Ended, JobInfo
+from tiflow.spec.views import Ended, JobInfo, PoolInfo
 
 T = TypeVar("T")
 
@@ -395,9 +395,7 @@ class PoolJob:
             self._call(api.CloseGroups(uid=self._uid))
             self._sealed = True
         elif time.monotonic() >= self._renewed_s + self._renew_s:
-            preparing = self._call(api.RenewClient(uid=self._uid)).preparing
-            if preparing and self._output is not None:
-                self._output.show_once(preparing[0])
+            self._call(api.RenewClient(uid=self._uid))
 
     def _has_work(self) -> bool:
         if self._over or self._to_cancel:
@@ -498,6 +496,8 @@ class PoolJob:
                 self._wait_for_masters(error)
             else:
                 self._last_answer_s = self._renewed_s = time.monotonic()
+                if isinstance(reply, PoolInfo) and reply.preparing and self._output is not None:
+                    self._output.show_preparations(reply.preparing)
                 return reply
 
     def _wait_for_masters(self, error: TiflowError) -> None:
@@ -574,7 +574,8 @@ class PoolJob:
                 self._mark_broken(row.error)
                 self._cancel_job()
             elif row.outcome != "succeeded":
-                self._resolve(future, TaskFailed(row.error or row.outcome, self.id, row.group, index))
+                error = hints.with_own_versions(row.error or row.outcome)
+                self._resolve(future, TaskFailed(error, self.id, row.group, index))
             elif isinstance(value, bytes):
                 self._resolve(future, value)
             else:

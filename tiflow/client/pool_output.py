@@ -17,10 +17,12 @@ from tiflow.errors import TiflowError
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
+from tiflow.spec.packages import BUILDING
 from tiflow.spec.python import calls
 from tiflow.terminal import escape
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
+PREPARATIONS_MAX = 10  #: lines about what executors prepare
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0  #: each attempt to reach a gone executor is work for the masters
 LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls have ended
 
@@ -43,7 +45,8 @@ class ShownOutput:
         #: group → (number of its first call, [(function name, number of consecutive calls)])
         self._groups: OrderedDict[str, tuple[int, list[tuple[str, int]]]] = OrderedDict()
         self._count = 0  #: number of calls so far
-        self._closed = self._has_shown = False
+        self._closed = False
+        self._shown: set[str] = set()  #: see `show_preparations`
         self._partial: dict[tuple[str, int, str], bytes] = {}  #: (group, index, stream) → incomplete line
 
     def add_group(self, group: str, functions: list[str]) -> None:
@@ -61,12 +64,14 @@ class ShownOutput:
             if address and address not in self._readers and len(self._readers) < EXECUTORS_MAX and not self._closed:
                 self._readers[address] = _Reader(self._executors, address, self._job_uid, self._show)
 
-    def show_once(self, line: str) -> None:
-        """Print why calls do not start yet, unless such a line was printed before."""
-        if not self._has_shown:
-            self._has_shown = True
-            with suppress(OSError, ValueError):
-                print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
+    def show_preparations(self, lines: Iterable[str]) -> None:
+        """Print why calls do not start yet: the build of each executor, and the first of all other reasons."""
+        for line in lines:
+            key = line.partition(BUILDING)[0] if BUILDING in line else ""
+            if key not in self._shown and len(self._shown) < PREPARATIONS_MAX:
+                self._shown.add(key)
+                with suppress(OSError, ValueError):
+                    print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
 
     def close(self) -> None:
         """Print no more output."""

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 LINE_EVERY_S = 4.9  #: a little less than the time between two updates of a job that does not change
 IDLE_S = 3.0  #: time without a running task after which the reason is shown
+PREPARING_S = 0.1  #: minimum time before and between questions about what executors prepare
 RATE_OVER_S = 3.0
 
 
@@ -58,14 +59,19 @@ def _ended(info: "JobInfo") -> int:
     return info.succeeded + info.failed + info.canceled + info.skipped
 
 
+def _may_prepare(info: "JobInfo") -> bool:
+    """Tasks count as running while their executor prepares them."""
+    return bool(info.running) and not (_ended(info) or info.has_members)
+
+
 class _Idle:
     """Finds out why tasks wait, once none has run for IDLE_S. The members of a long-running job should all run, so it
     asks about them every IDLE_S."""
 
     def __init__(self, reasons: Callable[[], Sequence[str]]) -> None:
         self._reasons = reasons
-        self._since_s = time.monotonic()
-        self._of_members = ""
+        self._since_s = self._asked_s = time.monotonic()
+        self._of_members = self._preparation = ""
 
     def reason(self, info: "JobInfo") -> str:
         now_s = time.monotonic()
@@ -73,20 +79,24 @@ class _Idle:
             if now_s - self._since_s >= IDLE_S:
                 self._since_s, self._of_members = now_s, next(iter(self._reasons()), "")
             return self._of_members
-        if (info.running and _ended(info)) or info.ended or _ended(info) == info.total:
+        if info.running or info.ended or _ended(info) == info.total:
             self._since_s = now_s
-        if now_s - self._since_s < IDLE_S:
-            return ""
-        # tasks count as running while their executor prepares them
-        return next((one for one in self._reasons() if not info.running or one.startswith("executor ")), "")
+        if _may_prepare(info):
+            if now_s - self._asked_s >= PREPARING_S:
+                self._preparation = next((one for one in self._reasons() if one.startswith("executor ")), "")
+                self._asked_s = time.monotonic()
+            return self._preparation
+        return next(iter(self._reasons()), "") if now_s - self._since_s >= IDLE_S else ""
 
 
 def _lines(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> "JobInfo":
-    printed_s, idle, info = time.monotonic(), _Idle(reasons), None
+    printed_s, idle, info, said = time.monotonic(), _Idle(reasons), None, ""
     for info in updates:
-        if time.monotonic() - printed_s >= LINE_EVERY_S:
-            printed_s = time.monotonic()
-            sys.stderr.write(f"{info.state}: {escape(idle.reason(info)) or counts(info)}\n")
+        is_due = time.monotonic() - printed_s >= LINE_EVERY_S
+        reason = idle.reason(info) if is_due or (_may_prepare(info) and not said) else ""
+        if is_due or reason:
+            printed_s, said = time.monotonic(), said or reason
+            sys.stderr.write(f"{info.state}: {escape(reason) or counts(info)}\n")
     assert info is not None, "a watch begins with the job as it is"
     return info
 
@@ -97,8 +107,10 @@ def _bar(updates: "Iterable[JobInfo]", reasons: Callable[[], Sequence[str]]) -> 
         for info in updates:
             speed = rate.add(time.monotonic(), _ended(info))
             per_s = f", {speed:,.0f}/s" if speed >= 10 else f", {speed:.1f}/s" if speed else ""
-            bar.show(_ended(info), info.total, f"{info.state}: {counts(info)}{per_s}")
-            if (reason := idle.reason(info)) not in ("", said):
+            reason = idle.reason(info)
+            text = reason if reason and _may_prepare(info) else f"{counts(info)}{per_s}"
+            bar.show(_ended(info), info.total, f"{info.state}: {text}")
+            if reason not in ("", said):
                 bar.say(said := reason)
     assert info is not None, "a watch begins with the job as it is"
     return info

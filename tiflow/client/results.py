@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from tiflow.client.fetch import WAIT_S_MAX, Fetched, Kept
-from tiflow.spec.failures import describe
+from tiflow.spec.failures import describe_with
 from tiflow.spec.model import MASTER_GROUP, decode_results
 from tiflow.spec.python.encoding import NoJson
 from tiflow.spec.views import Ended, JobUpdate
@@ -233,7 +233,10 @@ class Collector:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use client.results(ID) in Python"
             return Result(*key, None, reason, attempt, "failed")
         except Exception as error:  # noqa: BLE001  unpickling may raise anything
-            return Result(*key, None, f"its result cannot be loaded here: {describe(error)}", attempt, "failed")
+            from tiflow.spec.python import hints
+
+            reason = describe_with(error, hints.for_result(error, data))
+            return Result(*key, None, f"its result cannot be loaded here: {reason}", attempt, "failed")
 
     def _read_update(self) -> bool:
         """Read the next update. Return False if the job has ended and all rows were read."""

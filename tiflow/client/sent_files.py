@@ -39,8 +39,8 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         )
     places, packer = _Places(files), Packer(upload)
     try:
-        code = working_dir.list_files(places.root) if files.working_dir else []
         shared = inputs.shared_inputs(files, places.start)
+        code = working_dir.list_files(places.root, {one.name for one in shared}) if files.working_dir else []
         own = inputs.own_inputs(group, files, places.start)
         work = places.map_work(group.work, [code, shared, *own]) if files.has_directory else group.work
         code, shared, own = _merge(places.root, code, shared, own)

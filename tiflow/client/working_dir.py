@@ -5,10 +5,11 @@ import os
 import re
 import stat
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import chain
 from pathlib import Path
 
+from tiflow.client.credentials import has_credentials
 from tiflow.client.ignore_rules import Rule, is_ignored, parse
 from tiflow.client.packing import Source, file_source
 from tiflow.errors import InvalidArgument
@@ -24,15 +25,14 @@ _IGNORE_FILES = (".gitignore", ".tiflowignore")  #: the later one wins
 _NEVER = (".git", "local-key", packs.BYTECODE_DIR)
 _ENVIRONMENTS = (("pyvenv.cfg",), ("conda-meta",))  #: names that together identify a directory
 _DATA_DIRS = (("executor.json", "lock"), ("raft/identity.json",), ("plan.json", "lock"))
-_KEY_BYTES_MAX = 16 << 10
-_is_key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----|t[a-z]_[\w.-]{32,}\s*\Z").match
 _REMEDY = "list what tasks do not need in .gitignore or .tiflowignore, and send data as inputs"
 #: the target of a link that stands for a large file in the copy of a task; see `exec.layout`
 _is_stored = re.compile(r"/.*/public/(blobs/.+/[0-9a-f]{64}|outputs/[0-9a-f]{32}/\d+)").fullmatch
 
 
-def list_files(root: str) -> list[Source]:
-    """Return the files, links and directories to send, in a fixed order. Raises InvalidArgument, OSError."""
+def list_files(root: str, named: Container[str] = ()) -> list[Source]:
+    """Return the files, links and directories to send, in a fixed order. `named`: what `inputs` sends on purpose.
+    Raises InvalidArgument, OSError."""
     if not os.path.isdir(root):
         raise InvalidField("working_dir", "must be a directory on this machine", root)
     if _is_one_of(root, _DATA_DIRS):
@@ -50,9 +50,10 @@ def list_files(root: str) -> list[Source]:
         most = ", ".join(f"{one.name} ({show_size(one.size_bytes)})" for one in largest if one.size_bytes)
         reason = f"must have at most {show_size(BYTES_MAX)}, got {show_size(total)}; the largest files are {most}"
         raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
-    if keys := [one.name for one in found if _has_key(one)]:
+    if keys := [one.name for one in found if one.name not in named and has_credentials(one)]:
         logging.getLogger(__name__).warning(
-            "working_dir: private keys and tokens are not sent: %s; pass them as secrets, or list them in .gitignore",
+            "working_dir: credentials are not sent: %s; pass them as secrets, name them in inputs to send them, or "
+            "list them in .gitignore",
             ", ".join(keys[:_NAMED_MAX]),
         )
     return [one for one in found if one.name not in keys]
@@ -129,9 +130,3 @@ def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[R
 
 def _is_one_of(directory: str, kinds: tuple[tuple[str, ...], ...]) -> bool:
     return any(all(os.path.exists(f"{directory}/{name}") for name in names) for names in kinds)
-
-
-def _has_key(source: Source) -> bool:
-    if source.kind != packs.FILE or source.size_bytes > _KEY_BYTES_MAX:
-        return False
-    return bool(_is_key(source.read()))

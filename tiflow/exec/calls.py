@@ -3,15 +3,16 @@
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
 from msgspec import Raw, msgpack
 
 from tiflow.errors import TaskStopped
-from tiflow.spec.failures import CannotRun, describe, describe_import, traceback_of
+from tiflow.spec.failures import CannotRun, describe, describe_with, traceback_of
 from tiflow.spec.model import Call, Python
-from tiflow.spec.python import calls, initializer, packing, pickler, script
+from tiflow.spec.python import calls, hints, initializer, packing, pickler, script
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.running import importing
 
@@ -82,15 +83,15 @@ class Calls:
         package = _load(what, packing.decode, data, self._fetch)
         inputs = [_load(what, calls.unpack, one, self._fetch) for one in package.inputs]
 
-        def load(loader: script.Loader) -> Any:
+        def load(package: packing.Package, fetch: packing.Fetch, loader: script.Loader) -> Any:
             packing.set_inputs(inputs)
             try:
-                buffers = list(map(self._fetch, package.buffers))
-                return loader.load(packing.content(package, self._fetch), buffers, package.skipped)
+                buffers = list(map(fetch, package.buffers))
+                return loader.load(packing.content(package, fetch), buffers, package.skipped)
             finally:
                 packing.set_inputs(())
 
-        return partial(_load, what, load)
+        return partial(_load, what, load, package, self._fetch)
 
     def _prepare(self, work: Call | Python) -> None:
         if work is self._prepared:
@@ -110,7 +111,8 @@ class Calls:
             initializer.initialize(function, args)
         except Exception as error:  # noqa: BLE001  whatever the user raises
             sys.stderr.write(traceback_of(error))
-            raise CannotRun(f"{calls.THE_INITIALIZER} of the pool failed: {describe(error)}") from None
+            reason = describe_with(error, hints.add_note(error))
+            raise CannotRun(f"{calls.THE_INITIALIZER} of the pool failed: {reason}") from None
         self._initialized = True
 
     def _function(self, pickled: bytes, loader: script.Loader) -> Function:
@@ -135,8 +137,18 @@ def encode(value: object) -> bytes:
 
 
 def _load(what: str, load: Callable[..., Any], *arguments: Any) -> Any:
+    """`arguments` begin with a pickle, or with a package and its `Fetch`."""
     try:
         with importing():
             return load(*arguments)
     except BaseException as error:  # noqa: BLE001  a module that it imports may raise anything
-        raise CannotRun(f"{what} cannot be loaded here: {describe_import(error)}") from None
+        reason = describe_with(error, hints.for_load(error, _pickle_in(*arguments[:2])))
+        raise CannotRun(f"{what} cannot be loaded here: {reason}") from None
+
+
+def _pickle_in(source: bytes | packing.Package, fetch: Any = None) -> bytes:
+    if not isinstance(source, packing.Package):
+        return source
+    with suppress(OSError, ValueError, MemoryError):  # this may be why it cannot be loaded
+        return packing.content(packing.expand(source, fetch), fetch)
+    return b""

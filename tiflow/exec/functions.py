@@ -12,10 +12,10 @@ from msgspec import Raw, Struct, msgpack
 
 from tiflow.exec.mask import Mask
 from tiflow.exec.pages import Pages
-from tiflow.spec.failures import CannotRun, describe_import, traceback_of
+from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
-from tiflow.spec.python import last_resort
+from tiflow.spec.python import hints, last_resort
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import importing, run
 
@@ -110,7 +110,8 @@ class Functions:
                 found: Any = importlib.import_module(module_name)
         except BaseException as error:  # noqa: BLE001  a module may raise anything
             sys.stderr.write(traceback_of(error))
-            raise CannotRun(f"module {module_name!r} cannot be imported: {describe_import(error)}") from None
+            reason = describe_with(error, hints.add_note(error))
+            raise CannotRun(f"module {module_name!r} cannot be imported: {reason}") from None
         for part in qualified.split("."):
             try:
                 found = getattr(found, part)

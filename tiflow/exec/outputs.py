@@ -24,7 +24,12 @@ NAMED_MAX = 5  #: file names in a log line
 
 
 def collect(
-    directory: str, patterns: Sequence[str], kept: str, start: str | None = None, spared: Container[str] = ()
+    directory: str,
+    patterns: Sequence[str],
+    kept: str,
+    start: str | None = None,
+    spared: Container[str] = (),
+    is_pool: bool = False,
 ) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
     they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
@@ -74,7 +79,8 @@ def collect(
             f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
         )
     if left:
-        lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); `outputs` keeps files")
+        remedy = "return their content, or use `run_python` with `outputs`" if is_pool else "`outputs` keeps files"
+        lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
     return [f"tiflow: {line}" for line in lines]
 
 

@@ -29,7 +29,7 @@ from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.sent_directory import SentDirectory
 from tiflow.exec.streams import Streams
 from tiflow.exec.worker_resources import Meter, WorkDirectory, apply_limits, resident_bytes
-from tiflow.spec.failures import CannotRun, cut, describe, traceback_of
+from tiflow.spec.failures import CannotRun, cut, describe_with, traceback_of
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,
     RESULT_INLINE_BYTES_MAX,
@@ -40,6 +40,7 @@ from tiflow.spec.model import (
     Python,
     Result,
 )
+from tiflow.spec.python import hints, running
 from tiflow.spec.python.exiting import exit_code, exit_process
 
 EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
@@ -291,7 +292,7 @@ class Worker:
         return rss - self._rss_before > self._settings.growth_bytes_max
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
-        self._number = batch.number
+        self._number, running.group = batch.number, batch.spec
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
@@ -315,8 +316,9 @@ class Worker:
         """Store the output files of a task."""
         kept = layout.new_files(self._settings.box, index, batch.attempt)
         start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
+        is_pool = type(batch.spec.work) is Call
         try:
-            for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared):
+            for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_pool):
                 self._streams.write_error(f"{line}\n")
         except OSError as error:
             return self._fail(end, f"the executor cannot store the files of this task: {error}")
@@ -389,10 +391,11 @@ class Worker:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
             if isinstance(error, CannotRun | ResultTooLarge):
                 return End(None, 0, cut(batch.mask(str(error))), final=True)
+            remedy = hints.add_note(error)
             if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
                 self._streams.write_error(traceback_of(error))
             run_us = (time.monotonic_ns() - started_ns) // 1_000
-            return End(None, run_us, cut(batch.mask(describe(error))))
+            return End(None, run_us, cut(batch.mask(describe_with(error, remedy))))
 
     def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
         wait_s = batch.spec.grace_ms / 1e3

@@ -25,6 +25,7 @@ from tiflow.eventloop import Wakeup
 from tiflow.framework.port import CANCELED, DRAINED
 from tiflow.master.archive import Archive
 from tiflow.master.blobs.keeper import Keeper
+from tiflow.master.builds import Builds
 from tiflow.master.clients import Clients
 from tiflow.master.events import task_event
 from tiflow.master.faults import Faults
@@ -137,6 +138,7 @@ class Leader:
         self._paused = paused
         self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
         self._faults = Faults(proposer)
+        self._builds = Builds(proposer)
         self._grants: list[tuple[Session, pb.LeaseGrant]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -499,6 +501,8 @@ class Leader:
     def _take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
         now_s = asyncio.get_running_loop().time()
         session.take_heartbeat(beat, now_s)
+        for command in self._builds.take_new(self._machine.state, session) if session.preparing else ():
+            self._spawn(self._builds.note(command))
         if self._renew(session.executor_uid, session.incarnation):
             self._leases.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
             hold = self.hold.grant(self._machine.state, now_s)

@@ -346,7 +346,11 @@ class Service(StateReader):
             leader.orders.drop_groups(uid, gone)
         if self.state.waiting:
             leader.wake()
-        return self._pool_info(job, tuple(name for name in drop if (uid, name) in self.state.groups))
+        info = self._pool_info(job, tuple(name for name in drop if (uid, name) in self.state.groups))
+        if group.packages is None:
+            return info
+        # a busy pool sends no `RenewClient`
+        return replace(info, preparing=tuple(preparations(leader.sessions.values(), uid)))
 
     async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
         leader = self.leader

@@ -560,6 +560,16 @@ class RequireAuth(Record, frozen=True, tag=51):
     since: ClassVar[int] = 5
 
 
+class NoteBuild(Record, frozen=True, tag=54):
+    """Add an event to a job that has not ended: an executor builds its environment. A repetition adds another one,
+    and changes nothing else."""
+
+    since: ClassVar[int] = 5
+
+    uid: int
+    executor: str  #: its name
+
+
 AnyCommand: TypeAlias = (
     SubmitJob
     | AddToken
@@ -609,6 +619,7 @@ AnyCommand: TypeAlias = (
     | RetryTasks
     | UpdateJob
     | RewindSchedule
+    | NoteBuild
 )
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from tiflow.sched.commands import AnyCommand, FireSchedule, TriggerSchedule, UpdateJob
+from tiflow.sched.commands import AnyCommand, FireSchedule, NoteBuild, TriggerSchedule, UpdateJob
 from tiflow.sched.draft import Draft
 from tiflow.sched.model import Job, JobEvent, JobEvents, job_state, progress
 from tiflow.sched.schedules import empty_groups
@@ -24,6 +24,11 @@ def add_events(draft: Draft, command: AnyCommand) -> None:
             draft.events[job.uid] = _append(state.events.get(job.uid), job.uid, events, state.limits.events_max)
 
 
+def note_build(draft: Draft, command: NoteBuild) -> None:
+    if (job := draft.job(command.uid)) is not None and not job.ended_at_ms:
+        draft.jobs[job.id] = job  # only changed jobs get events, and are copied to the database
+
+
 def _caller(command: AnyCommand) -> str:
     by: str = getattr(command, "by", "")
     if isinstance(command, FireSchedule | TriggerSchedule):
@@ -43,6 +48,8 @@ def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> It
     reason = getattr(command, "reason", "")
     if type(command) is UpdateJob:
         yield "updated", ", ".join(command.changed)
+    if type(command) is NoteBuild and job.uid == command.uid:
+        yield "building", f"executor {command.executor} builds the environment"
     if old is None:
         kind = "restored" if draft.state.restored_from else "submitted"
         yield kind, f"{sum(group.count for group in draft.groups_of(job))} tasks"

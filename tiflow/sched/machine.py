@@ -46,6 +46,7 @@ from tiflow.sched.commands import (
     FireSchedule,
     ImportJobs,
     MarkState,
+    NoteBuild,
     PauseJob,
     PauseSchedule,
     PlaceTasks,
@@ -82,7 +83,7 @@ from tiflow.sched.digest import next_digest
 from tiflow.sched.draft import ArchiveChange, Draft
 from tiflow.sched.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.framework import ask_once, start_workers, stop_workers, update_job
-from tiflow.sched.history import add_events
+from tiflow.sched.history import add_events, note_build
 from tiflow.sched.hold import set_hold
 from tiflow.sched.jobs import (
     cancel_job,
@@ -294,4 +295,5 @@ HANDLERS: dict[type, Handler] = {
     RetryTasks: retry_tasks,
     UpdateJob: update_job,
     RewindSchedule: rewind_schedule,
+    NoteBuild: note_build,
 }

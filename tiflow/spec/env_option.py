@@ -9,6 +9,10 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Packages
 from tiflow.spec.rules import ID_CHARS
 
+_is_known_file = re.compile(
+    r"(\S*/)?(requirements[\w-]*\.(txt|in)|pyproject\.toml|uv\.lock|environment\.ya?ml)"
+).fullmatch
+
 
 def parse_env(env: Any, directory: str | None, key: str = "env") -> Packages | None:
     """Return the packages that `env` names; None if it has variables. Paths are relative to `directory`; None: the
@@ -16,9 +20,18 @@ def parse_env(env: Any, directory: str | None, key: str = "env") -> Packages | N
     if env is None or isinstance(env, Mapping):
         return None
     if isinstance(env, Sequence) and not isinstance(env, str | bytes) and all(isinstance(one, str) for one in env):
+        if file := next(filter(_is_known_file, env), None):
+            raise InvalidArgument(f'{key} = {env!r:.80}: has a file; write {key} = "{file}", without a list')
         return Packages(requirements=tuple(env))
     if not (isinstance(env, str | os.PathLike) and isinstance(text := os.fspath(env), str)):
         raise InvalidArgument(f'{key} = {env!r:.80}: must be a list of packages, such as ["numpy==2.*"], or a path')
+    if text.endswith((".yml", ".yaml")) and text != "ruamel.yaml":
+        raise InvalidArgument(
+            f"{key} = {text!r:.80}: files of conda are not supported; list the packages, or create the environment "
+            "on the executors and name its path"
+        )
+    if os.path.basename(text) in ("Pipfile", "setup.py", "setup.cfg"):
+        raise InvalidArgument(f"{key} = {text!r:.80}: this format is not supported; export it to a requirements file")
     is_file = text.endswith((".txt", ".in", ".toml", ".lock"))
     if not is_file and isinstance(env, str) and re.fullmatch(ID_CHARS, text):
         return Packages(prebuilt=text)
@@ -29,7 +42,7 @@ def parse_env(env: Any, directory: str | None, key: str = "env") -> Packages | N
         )
     if directory is None and (is_file or not text.startswith("/")):
         raise InvalidArgument(f"{key} = {text!r:.80}: files of the client cannot be read here; list the packages")
-    path = os.path.normpath(os.path.join(directory or "/", text))
+    path = os.path.normpath(os.path.join(directory or "/", os.path.expanduser(text)))
     return Packages(file=path) if is_file else Packages(prebuilt=path)
 
 

@@ -25,10 +25,9 @@ def describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def describe_import(error: BaseException) -> str:
-    """Describe an import error, with a remedy if a module is missing."""
-    remedy = '; name its package in `env`, such as env=["numpy"], or send your own code with working_dir="."'
-    return describe(error) + (remedy if isinstance(error, ModuleNotFoundError) else "")
+def describe_with(error: BaseException, remedy: str) -> str:
+    """Like `describe`, followed by the remedy if there is one."""
+    return f"{describe(error)}; {remedy}" if remedy else describe(error)
 
 
 def traceback_of(error: BaseException) -> str:

@@ -302,7 +302,7 @@ def _files(file: GroupFile, directory: Path | None) -> Files | None:
     earlier = tuple(OutputsOf(one.group, one.same_index) for one in file.inputs if isinstance(one, InputFile))
     if directory is None:
         return Files("", outputs_of=earlier, is_sent=True)
-    working_dir = file.working_dir and os.path.normpath(directory / file.working_dir)
+    working_dir = file.working_dir and os.path.normpath(directory / os.path.expanduser(file.working_dir))
     patterns = tuple(one for one in file.inputs if isinstance(one, str))
     return Files(str(directory), working_dir, patterns, earlier, stdin=file.stdin, stdin_file=file.stdin_file)
 

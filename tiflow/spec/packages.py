@@ -10,6 +10,7 @@ from tiflow.spec.rules import check_fields
 REQUIREMENTS, CONSTRAINTS, PROJECT, LOCK = "requirements.txt", "constraints.txt", "pyproject.toml", "uv.lock"
 FILES_BYTES_MAX = 16 << 20
 CHARS_MAX = 4_096  #: of a requirement or a path
+BUILDING = "builds the environment"  #: what an executor does; see `exec.preparing.doing`
 _DESCRIBED_CHARS_MAX = 120
 
 

@@ -288,8 +288,8 @@ class JobEvent(Struct, frozen=True):
 
     revision: int  #: revision of the change
     at_ms: Millis  #: time of the event
-    #: submitted, warning, started, paused, resumed, canceling, failing, failures, rerun, restored, retried, ended or
-    #: omitted
+    #: submitted, warning, started, building, paused, resumed, canceling, failing, failures, rerun, restored,
+    #: retried, ended or omitted
     kind: str
     message: str  #: details
     by: str = ""  #: caller of the command that caused the event; "" if it was tiflow itself

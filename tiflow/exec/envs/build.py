@@ -13,6 +13,7 @@ from msgspec import MsgspecError, msgpack
 
 from tiflow.exec import task_user
 from tiflow.exec.boxes import Box
+from tiflow.exec.envs import python_version
 from tiflow.exec.envs.index import Index
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.spec.failures import CannotRun
@@ -43,6 +44,7 @@ class Build:
         """Build `self.directory`. `blob`: path of the files of `packages`. Raises CannotRun, OSError."""
         self._name = f"env = {describe(packages)}"
         files = await asyncio.to_thread(self._write_files, packages, blob)
+        await asyncio.to_thread(python_version.check, self._name, files.get(PROJECT, ""))
         python = f"{self.directory}/bin/python"
         await self._uv("venv", "--no-project", "--relocatable", "--python", sys.executable, self.directory)
         options = ["-r", PROJECT if PROJECT in files and LOCK not in files else REQUIREMENTS]
@@ -127,9 +129,13 @@ def _registries(lock: str, known: set[str]) -> list[str]:
 
 
 def _reason(output: str) -> str:
-    """Return the message of uv in one line. Of the output of a failed build, only the errors and the end are kept."""
+    """Return the message of uv in one line. Of the output of a failed build, only the errors and the end are
+    kept, or the beginning if no line names an error."""
     own, *built = re.split(r"\[std(?:out|err)\]", output.removeprefix("error: "))
-    lines = [line.strip() for line in re.split(r"\n *hint: ", "".join(built))[0].splitlines() if line.strip()]
+    printed, *hints = re.split(r"\n *hint: ", "".join(built))
+    lines = [line.strip() for line in printed.splitlines() if line.strip()]
+    hints = [" ".join(hint.split()) for hint in hints if "usually indicate" not in hint]  # uv says that of all builds
     errors = [line for line in lines if re.search(r"(?i)error:", line)]
-    chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*errors[:1], *errors[-1:], *lines[-1:]))
+    kept = (*errors[:1], *errors[-1:]) if errors else (" ".join(lines[: min(2, len(lines) - 1)]),)
+    chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*kept, *lines[-1:], *hints[:1]) if line)
     return " … ".join([" ".join(own.split()).replace(" cause: ", ": "), *chosen])

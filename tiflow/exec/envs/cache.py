@@ -35,7 +35,7 @@ from tiflow.exec.worker import Settings
 from tiflow.files import sync_directory
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
-from tiflow.spec.packages import describe, files_of
+from tiflow.spec.packages import BUILDING, describe, files_of
 from tiflow.values import show_bytes
 
 BUILDS_MAX = 4  #: at the same time
@@ -123,7 +123,7 @@ class Environments:
             if key not in self._builds:
                 self._builds[key] = asyncio.create_task(self._build(key, packages, assignment))
             try:
-                with doing("builds the environment"):
+                with doing(BUILDING):
                     await self._wait_for(key, self._builds[key])
             except (CannotRun, OSError) as error:
                 self._remember(attempt, error)

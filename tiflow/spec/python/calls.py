@@ -21,7 +21,7 @@ import cloudpickle
 from msgspec import msgpack
 
 from tiflow.spec.model import INLINE_BYTES_MAX
-from tiflow.spec.python import json_copy, pickler, singletons, versions
+from tiflow.spec.python import hints, json_copy, pickler, singletons, versions
 from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.spec.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.spec.python.reducers import MAIN_NAMES
@@ -194,6 +194,7 @@ def call(
     except let_through:
         raise
     except BaseException as error:  # noqa: BLE001  like concurrent.futures, it is raised in the client
+        hints.add_note(error)
         outcome = _failure(error) if mask is None else _masked_failure(error, mask)
     return msgpack.encode(outcome)
 
@@ -206,7 +207,12 @@ def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) ->
 def value_of(encoded: bytes) -> Any:
     """Return the value of an encoded outcome, or raise its exception, with the remote traceback as the cause."""
     if encoded[:2] == SUCCESS:
-        return pickle.loads(_decode_success(encoded)[1])
+        try:
+            return pickle.loads(_decode_success(encoded)[1])
+        except Exception as problem:
+            if remedy := hints.for_result(problem, encoded):
+                problem.add_note(f"tiflow: the result cannot be loaded here; {remedy}")
+            raise
     outcome: Outcome = msgpack.decode(encoded)
     _, pickled, description, trace = outcome
     error: BaseException = RemoteError(description)

@@ -5,12 +5,13 @@ from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
-from tiflow.spec.model import Attachment, Packages
+from tiflow.spec.model import Attachment, GroupSpec, Packages
 from tiflow.spec.python.exiting import exit_process
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
 is_importing = False  #: whether this is a worker process that is importing a user's modules
+group: GroupSpec | None = None  #: in a worker process: that of the current task
 #: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too

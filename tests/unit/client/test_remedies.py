@@ -1,0 +1,96 @@
+"""Warnings, errors and progress lines about `env`, `working_dir` and `inputs`."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tiflow.client import inputs, options, progress, working_dir
+from tiflow.client.package_files import read_package_files
+from tiflow.client.pool_output import ShownOutput
+from tiflow.errors import InvalidArgument
+from tiflow.exec.envs.build import _reason
+from tiflow.spec.env_option import parse_env
+from tiflow.spec.model import Command
+
+LOCK = """
+[[package]]
+name = "my-shop"
+source = { virtual = "." }
+
+[package.metadata]
+requires-dist = [
+    { name = "requests", extras = ["socks"], marker = "python_full_version >= '3.9'", specifier = "==2.*" },
+    { name = "six", specifier = ">=1.10,<2" },
+    { name = "till", editable = "../till" },
+    { name = "toolz", marker = "extra == 'fast'" },
+]
+
+[[package]]
+name = "six"
+"""
+
+
+@pytest.mark.parametrize("added", ["", "numpy", "six>=3", "six[all]>=1.10,<2", "toolz"])
+def test_a_lock_file_that_lacks_a_dependency_gets_a_warning(tmp_path: Path, caplog, added: str):
+    needs = ["six < 2, >= 1.10", "Requests[socks]==2.*; python_version > '3.8'", "till>1", *[added] * bool(added)]
+    (tmp_path / "pyproject.toml").write_text(f'[project]\nname = "My_Shop"\ndependencies = {needs}')
+    (tmp_path / "uv.lock").write_text(LOCK)
+
+    read_package_files(f"{tmp_path}/uv.lock")
+
+    assert [text.partition("requires: ")[2] for text in caplog.messages] == [f"{added}; run `uv lock`"] * bool(added)
+
+
+def test_credentials_are_sent_only_on_purpose(tmp_path: Path, caplog):
+    for name in (".env", ".env.local", ".env.example", ".netrc", "prod.env", "env.py"):
+        (tmp_path / name).touch()
+    (tmp_path / "account.json").write_text('{\n  "private_key": "-----BEGIN PRIVATE KEY-----"}')
+
+    sent = [one.name for one in working_dir.list_files(str(tmp_path), {".netrc"})]
+
+    assert sent == [".env.example", ".netrc", "env.py"]
+    assert "not sent: .env, .env.local, account.json, prod.env;" in caplog.text
+
+
+def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.csv").touch()
+
+    group = options.group_spec("g", Command(("ls",)), {"working_dir": "~/p", "env": "~/r.txt", "inputs": ["~/*.csv"]})
+
+    assert (group.files.working_dir, group.packages.file) == (f"{tmp_path}/p", f"{tmp_path}/r.txt")
+    assert [one.name for one in inputs.shared_inputs(group.files, "")] == ["a.csv"]
+
+
+@pytest.mark.parametrize(("env", "text"), [("environment.yml", "conda"), (["requirements.txt"], "without a list")])
+def test_files_are_not_taken_for_packages(env: object, text: str):
+    with pytest.raises(InvalidArgument, match=text):
+        parse_env(env, "/")
+    assert parse_env(["ruamel.yaml"], "/").requirements == ("ruamel.yaml",)
+
+
+def test_a_build_that_fails_without_an_error_line_keeps_its_reason():
+    output = "error: Failed\n[stderr]\nUse b,\nnot a.\n\nSee\nhttp://a\nhint: Try b\nhint: They usually indicate"
+
+    assert _reason(output) == "Failed … Use b, not a. … http://a … Try b"
+
+
+def test_a_build_is_shown_at_once(monkeypatch, capsys):
+    monkeypatch.setattr(progress, "PREPARING_S", 0)
+    info = Mock(state="Running", total=1, running=1, ended=False, has_members=False)
+    info.succeeded = info.failed = info.canceled = info.skipped = 0
+
+    progress.follow([info] * 3, lambda: ["executor e1 builds the environment"])
+
+    assert capsys.readouterr().err.count("executor e1 builds") == 1
+
+
+def test_a_pool_shows_the_build_of_each_executor_once(capsys):
+    output, builds = ShownOutput(Mock(), 1), "builds the environment"
+
+    for line in ("e1 fetches 1MiB", f"e1 {builds}", f"e1 {builds} (and 1 more)", "e2 fetches 2MiB", f"e2 {builds}"):
+        output.show_preparations([line])
+
+    assert capsys.readouterr().err == f"tiflow: e1 fetches 1MiB\ntiflow: e1 {builds}\ntiflow: e2 {builds}\n"
