@@ -291,7 +291,7 @@ def test_a_task_does_not_start_if_outputs_are_lost(cluster: Cluster, project: Pa
     groups = [{"name": "a", "argv": ["touch", "file"], "count": 2, "outputs": ["*"]}]
     groups += [{"name": "wait", "argv": ["true"], "after": ["a"], "selectors": ["late"]}]
     groups += [{"name": "b", "argv": ["true"], "after": ["a", "wait"], "inputs": [{"group": "a"}]}]
-    job = cluster.client().submit(parse_job({"group": groups}, "job", None))
+    job = cluster.client().submit(parse_job({"group": groups, "on-lost-result": "fail"}, "job", None))
     eventually(lambda: job.info().succeeded == 2)
 
     (lost,) = cluster.directory.glob(f"**/files/{job.uid}/a/1.1")

@@ -358,6 +358,7 @@ class Recorder:
             BlockTasks(placement.id, (3,)),
             TaskEvents(executor.uid, executor.incarnation, events),
             RerunLost(job.uid, 0, 1, missing=True),
+            RerunLost(job.uid, 0, 0, files_stop=2),
             PauseJob("rare", job.uid),
             ExpireExecutor(executor.uid, executor.incarnation, "it shut down", goodbye=True),
             CancelJob("rare", job.uid),

@@ -10,11 +10,12 @@ import grpc.aio
 
 from tiflow.errors import NotFound, Unavailable
 from tiflow.exec.masters import Masters
+from tiflow.exec.preparing import NotYet
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.channels import Channels
 from tiflow.rpc.executor_reads import EXPECTED_UID, TICKET, read_error
-from tiflow.spec.model import SOURCE_FILES_MAX
+from tiflow.spec.model import SOURCE_FILES_MAX, TASKS_PER_JOB_MAX
 
 SILENCE_S_MAX = 30.0  #: time that an executor gets for the next part of its reply
 FRESH_S = 60.0  #: time after which tickets and addresses are asked for again
@@ -28,8 +29,17 @@ class Output(NamedTuple):
     size_bytes: int
 
 
+class Lost(NotFound):
+    """The files of some tasks of an executor are missing. `is_gone`: because it is not running."""
+
+    def __init__(self, reason: str, executor: str, task: int | None = None, *, is_gone: bool = False) -> None:
+        super().__init__(reason)
+        self.executor, self.task, self.is_gone = executor, task, is_gone
+
+
 class EarlierGroup:
-    """The output files of a group of a job. Methods raise NotFound if some are lost, else TiflowError or OSError."""
+    """The output files of a group of a job. Methods raise Lost, NotYet while some are computed again, and
+    otherwise TiflowError or OSError."""
 
     def __init__(self, job_uid: int, name: str, masters: Masters, channels: Channels) -> None:
         self._job_uid, self.name = job_uid, name
@@ -45,12 +55,21 @@ class EarlierGroup:
         async with self._lock:
             known = self._found.revision if time.monotonic() < self._fresh_until_s else 0
             found = await self._masters.call(api.FindOutputs(self._job_uid, self.name, placement, known))
+            if found.runs_again:
+                raise NotYet
             if found.revision != self._found.revision:
                 self._listed = {}
                 self._tasks = await asyncio.to_thread(_by_task, found)
             if found.revision != known:
                 self._found, self._fresh_until_s = found, time.monotonic() + FRESH_S
             return found.revision
+
+    async def compute_again(self, placement: int, revision: int, lost: Lost, tasks: range | None) -> bool:
+        """Ask the leader to run tasks again, of `tasks` or with None of all. Return whether anything has changed."""
+        tasks = range(lost.task, lost.task + 1) if lost.task is not None else tasks or range(TASKS_PER_JOB_MAX)
+        named = lost.executor, tasks.start, tasks.stop
+        found = await self._masters.call(api.FindOutputs(self._job_uid, self.name, placement, revision, named))
+        return found.revision != revision
 
     async def outputs(self, tasks: range | None) -> list[Output]:
         """Return the files of those of the tasks that have succeeded; None: of all."""
@@ -61,7 +80,9 @@ class EarlierGroup:
                 if executor not in self._listed:
                     self._listed[executor] = await self._list(executor)
                 if (own := self._listed[executor].get((task, attempt))) is None:
-                    raise NotFound(f"executor {self._found.executors[executor][0]} has lost those of task {task}")
+                    name = self._found.executors[executor][0]
+                    only = task if self._listed[executor] else None
+                    raise Lost(f"executor {name} has lost those of task {task}", executor, only)
                 files += own
                 if not task % 1_000:
                     await asyncio.sleep(0)
@@ -90,13 +111,14 @@ class EarlierGroup:
                 break
             await asyncio.to_thread(_append, path, chunk.data, is_last=size_bytes == output.size_bytes)
         if size_bytes != output.size_bytes:
-            raise NotFound(f"{output.name} of task {output.task} has changed since the task has ended")
+            reason = f"{output.name} of task {output.task} has changed since the task has ended"
+            raise Lost(reason, output.executor, output.task)
 
     async def _read(self, executor: str, method: str, request: Any) -> AsyncIterator[Any]:
         name, address, ticket = self._found.executors.get(executor, (executor, "", b""))
         if not address:
             self._fresh_until_s = 0.0
-            raise Unavailable(f"some are on executor {name}, which is gone")
+            raise Lost(f"some are on executor {name}, which is gone", executor, is_gone=True)
         metadata = (EXPECTED_UID, executor.encode()), (TICKET, ticket)
         call = getattr(self._channels.executor(address), method)(request, metadata=metadata)
         try:
@@ -109,8 +131,9 @@ class EarlierGroup:
         except (grpc.RpcError, TimeoutError) as failure:
             self._fresh_until_s = 0.0
             error = read_error(failure) if isinstance(failure, grpc.RpcError) else Unavailable("it does not answer")
-            kind = NotFound if isinstance(error, NotFound) else Unavailable
-            raise kind(f"executor {name}: {error}") from None
+            if isinstance(error, NotFound):
+                raise Lost(f"executor {name}: {error}", executor, getattr(request, "index", None)) from None
+            raise Unavailable(f"executor {name}: {error}") from None
         finally:
             call.cancel()
 

@@ -28,6 +28,10 @@ NO_LEADER_S = 1.0
 log = structlog.get_logger()
 
 
+class NotYet(Exception):
+    """The tasks cannot start for a while, and the leader knows it. They are released, and not counted as failed."""
+
+
 @contextmanager
 def doing(activity: str) -> Iterator[None]:
     """Tell users what a step does meanwhile. They read "executor NAME " and `activity`, such as "fetches 1 GiB"."""
@@ -84,12 +88,14 @@ class Preparer:
         try:
             for step in self._steps:
                 assignment = await step(assignment)
-        except (CannotRun, OSError, TiflowError) as problem:
+        except (CannotRun, NotYet, OSError, TiflowError) as problem:
             error = problem
         except Exception as bug:  # it must not leave the tasks waiting forever
             log.exception("preparation_failed", job=assignment.job_id)
             error = bug
-        is_released = isinstance(error, NoSpace) and await self._is_better_elsewhere(assignment, error)
+        is_released = isinstance(error, NotYet)
+        if isinstance(error, NoSpace):
+            is_released = await self._is_better_elsewhere(assignment, error)
         if self._running.get(assignment.placement) is asyncio.current_task():
             del self._running[assignment.placement]
             if error is None:

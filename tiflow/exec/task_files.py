@@ -18,7 +18,7 @@ from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.exec import layout, unpacking
 from tiflow.exec.actions import Assignment
 from tiflow.exec.boxes import REMOVER
-from tiflow.exec.earlier_outputs import EarlierGroup, Output
+from tiflow.exec.earlier_outputs import EarlierGroup, Lost, Output
 from tiflow.exec.masters import Masters
 from tiflow.exec.trees import remove_tree
 from tiflow.rpc.channels import Channels
@@ -28,7 +28,7 @@ from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
 from tiflow.spec.packs import Entry, Pack
 from tiflow.values import show_size
 
-WAIT_S_MAX = 20.0  #: time without progress after which tasks fail: an executor may be restarting
+WAIT_S_MAX = 20.0  #: time without progress after which files count as lost: an executor may be restarting
 RETRY_S = 0.5
 SWEEP_S = 1.0
 IDLE_S_MAX = 30.0  #: time for which the files that all tasks of a group need wait for further tasks
@@ -61,6 +61,7 @@ class TaskFiles:
         #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
         self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
         self._preparing = 0
+        self._gone: dict[str, tuple[float, float]] = {}  #: by uid: when it was found gone first, and last
         self.in_use: Callable[[], list[Assignment]] = list  #: returns the assignments of tasks and worker processes
         self.has_free_slot: Callable[[], bool] = lambda: True
         remove_tree(self._root)
@@ -134,7 +135,28 @@ class TaskFiles:
 
     async def _try(self, group: EarlierGroup, assignment: Assignment, *, same_index: bool) -> Pack:
         tasks = range(assignment.start, assignment.stop) if same_index else None
-        key = group, await group.refresh(assignment.placement), assignment.start_in_copy or "", tasks
+        while True:
+            revision = await group.refresh(assignment.placement)
+            try:
+                return await self._download((group, revision, assignment.start_in_copy or "", tasks), assignment)
+            except Lost as lost:
+                if lost.is_gone and self._may_return(lost.executor):
+                    await asyncio.sleep(RETRY_S)
+                elif not await group.compute_again(assignment.placement, revision, lost, tasks):
+                    if lost.is_gone:  # the job can be retried when it is back
+                        raise OSError(f"{lost}; start it and retry the job, or submit the job again") from None
+                    raise
+
+    def _may_return(self, executor: str) -> bool:
+        """Whether an executor was found to be gone only a short time ago."""
+        now_s = time.monotonic()
+        self._gone = {uid: times for uid, times in self._gone.items() if now_s - times[1] < 10 * WAIT_S_MAX}
+        since_s = self._gone.get(executor, (now_s,))[0]
+        self._gone[executor] = since_s, now_s
+        return now_s - since_s < WAIT_S_MAX
+
+    async def _download(self, key: tuple[EarlierGroup, int, str, range | None], assignment: Assignment) -> Pack:
+        group, _, _, tasks = key
         if (download := self._downloads.get(key)) is None:
             download = self._downloads[key] = _Download(f"{self._root}/{os.urandom(16).hex()}")
             download.task = asyncio.create_task(self._fetch(download, group, key[2], tasks))

@@ -383,7 +383,7 @@ class _Master:
         self.access = AccessService(
             self.service, self.proposer, self.identity, gate.authenticator, cluster.ask_masters
         )
-        tickets = self.tickets = TicketService(self.service, gate.authenticator)
+        tickets = self.tickets = TicketService(self.service, gate.authenticator, self.proposer)
         blobs = BlobService(
             self.service, self.holder, self.config.data, self.addresses, self.channels, tickets.for_blobs
         )

@@ -1,12 +1,18 @@
 """Tells an executor where the output files of an earlier group are, which its tasks have as inputs."""
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master.slices import in_slices
 from tiflow.rpc import api
+from tiflow.sched.commands import RerunLost
+from tiflow.sched.model import group_spec
 from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
+
+ATTEMPTS_MAX = 20  #: of a task whose files are computed again, so that a job ends even if they are always lost
+RERUNS_MAX = 2_000  #: result rows per request; the others follow when these have run
 
 
 async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[str], bytes]) -> api.FoundOutputs:
@@ -15,7 +21,9 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
     if (group := state.groups.get(key)) is None:
         raise NotFound(f"group {request.group} of the job with uid {request.uid} not found")
     if not group.ended:
-        raise Unavailable("some of its tasks run again")
+        return api.FoundOutputs(0, runs_again=True)
+    if group.succeeded < group.count and _needs_all(state, request):
+        raise NotFound("tasks whose files were lost have failed when they ran again")
     if group.mod_revision == request.known_revision:
         return api.FoundOutputs(group.mod_revision)
     tasks = []
@@ -36,3 +44,27 @@ async def find_outputs(state: State, request: api.FindOutputs, sign: Callable[[s
         address = executor.address if executor is not None and executor.alive else ""
         executors[uid] = executor.name if executor else uid, address, sign(uid)
     return api.FoundOutputs(group.mod_revision, tuple(tasks), executors)
+
+
+async def reruns(state: State, request: api.FindOutputs) -> list[RerunLost]:
+    """Return the commands that compute lost files again; none if the job forbids it, or if it was tried too often."""
+    job, group = state.job_of(request.uid), state.groups.get((request.uid, request.group))
+    if request.lost is None or job is None or group is None or job.spec.on_lost_result != "rerun":
+        return []
+    (executor, start, stop), commands = request.lost, []
+    with suppress(KeyError):  # the job was retried or deleted meanwhile
+        async for number, row in in_slices(state.results.of_group(job.uid, group.name)):
+            is_lost = (
+                row.outcome == "succeeded" and row.executor == executor and row.start < stop and start < row.stop
+            )
+            if is_lost and row.attempt < ATTEMPTS_MAX:
+                commands.append(RerunLost(job.uid, number, max(start, row.start), files_stop=min(stop, row.stop)))
+    is_current = group.mod_revision == request.known_revision and state.groups.get((job.uid, group.name)) is group
+    return commands[:RERUNS_MAX] if is_current else []
+
+
+def _needs_all(state: State, request: api.FindOutputs) -> bool:
+    if (row := state.placements.get(request.placement)) is None:
+        return False
+    after = group_spec(state.jobs[row.job_id], state.groups[row.uid, row.group]).after
+    return any(one.group == request.group and one.on == "success" for one in after)

@@ -720,6 +720,7 @@ class FoundOutputs(Struct, frozen=True):
     revision: int
     tasks: tuple[tuple[int, int, int, str], ...] = ()  #: start, stop, attempt and executor of those that succeeded
     executors: dict[str, tuple[str, str, bytes]] = {}  #: by uid: name, address ("" if it is gone), and a ticket
+    runs_again: bool = False  #: whether tasks of the group run, so that the caller must release its own
 
 
 class FindOutputs(Request[FoundOutputs], frozen=True):
@@ -730,6 +731,8 @@ class FindOutputs(Request[FoundOutputs], frozen=True):
     group: Text
     placement: Count
     known_revision: Count = 0
+    #: uid of an executor, and tasks [start, stop) whose files it has lost as of `known_revision`. They run again
+    lost: tuple[Text, Count, Count] | None = None
 
 
 # ---- secrets of jobs

@@ -171,6 +171,8 @@ class RerunLost(Record, frozen=True, tag=8):
     index: int
     missing: bool = False  #: whether its store answered that it does not have the result
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
+    #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
+    files_stop: Annotated[int, Since(5)] = 0
 
 
 class PauseJob(Record, frozen=True, tag=9):

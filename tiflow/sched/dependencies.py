@@ -64,3 +64,11 @@ def _succeeded(group: Group) -> bool:
 
 def _text(after: After) -> str:
     return after.group if after.on == "success" else f"{after.group} (completion)"
+
+
+def recomputed_input(job: Job, group: Group, groups: Mapping[tuple[int, str], Group]) -> str:
+    """Return the name of an earlier group that computes lost inputs of this one again; "" if there is none. No task
+    of the group is placed meanwhile, because it would only take a slot."""
+    files = group_spec(job, group).files
+    names = (source.group for source in files.outputs_of) if files else ()
+    return next((name for name in names if not groups[job.uid, name].ended), "")

@@ -12,7 +12,7 @@ from tiflow.sched.access import missing_secret
 from tiflow.sched.candidates import Candidates, Demand, Depth, hold_slots, no_backlog_for_members, workers_by_kind
 from tiflow.sched.candidates import rooms as usable_rooms
 from tiflow.sched.commands import SubmitJob
-from tiflow.sched.dependencies import why_not
+from tiflow.sched.dependencies import recomputed_input, why_not
 from tiflow.sched.draft import Draft
 from tiflow.sched.jobs import start_job
 from tiflow.sched.lost_tasks import LostTasks
@@ -154,6 +154,8 @@ def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
     """Return why none of the waiting tasks can be placed yet, whatever the executors; "": some can."""
     if job.paused:
         return "the job is paused"
+    if not group.held and (earlier := recomputed_input(job, group, state.groups)):
+        return f"after {earlier}, whose lost output files are computed again"
     if group.held:
         return why_not(job, group, state.groups_of(job))
     project = state.project(job.spec.project)

@@ -37,6 +37,7 @@ from tiflow.sched.candidates import (
     workers_by_kind,
 )
 from tiflow.sched.commands import Place
+from tiflow.sched.dependencies import recomputed_input
 from tiflow.sched.locality import Holders, Share, Wish, allocate_near, no_holders, wishes
 from tiflow.sched.lost_tasks import LostTasks
 from tiflow.sched.model import Executor, Group, Job, Retry, group_spec
@@ -416,6 +417,8 @@ class _JobTasks:
             if missing_secret(state, job, group, keys):
                 continue
             spec, group_depth = group_spec(job, group), depth(group.uid, group.name)
+            if spec.files is not None and recomputed_input(job, group, state.groups):
+                continue
             demand = Demand(state, job, group, 0, workers, long_running=not group_depth)
             if avoided and (uids := avoided.get((job.uid, group.name))):
                 demand.tracks_tasks, demand.avoided = True, uids

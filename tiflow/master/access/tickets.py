@@ -1,8 +1,11 @@
 """The service for tickets, with which clients and members call executors."""
 
+import asyncio
+
 from tiflow.framework.port import MASTER, name_of
 from tiflow.master.access.authentication import Authenticator
-from tiflow.master.outputs import find_outputs
+from tiflow.master.outputs import find_outputs, reruns
+from tiflow.master.proposer import Proposer
 from tiflow.master.state_reader import StateReader
 from tiflow.master.task_list import list_tasks
 from tiflow.rpc import api
@@ -14,7 +17,8 @@ TICKET_MS = 600_000
 
 
 class TicketService:
-    def __init__(self, reader: StateReader, authenticator: Authenticator) -> None:
+    def __init__(self, reader: StateReader, authenticator: Authenticator, proposer: Proposer) -> None:
+        self._proposer = proposer
         self._reader = reader
         self._authenticator = authenticator
 
@@ -28,6 +32,9 @@ class TicketService:
 
     async def find_outputs(self, request: api.FindOutputs, caller: Caller) -> api.FoundOutputs:
         state = await self._reader.read()
+        if commands := await reruns(state, request):
+            await asyncio.gather(*map(self._proposer.propose, commands))
+            self._reader.leader.wake()
         return await find_outputs(state, request, lambda executor: self._sign(executor, request.uid, caller))
 
     async def find_member(self, request: api.FindMember, caller: Caller) -> tuple[str, bytes]:
