@@ -3,6 +3,7 @@
 import base64
 import http.server
 import os
+import socket
 import subprocess
 import sys
 import tarfile
@@ -11,12 +12,15 @@ import zipfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from uv import find_uv_bin
 
 import tiflow
 from tests.cluster.harness import Cluster, eventually
+from tiflow.exec.envs.cache import BUILDS_MAX
+from tiflow.exec.envs.relay import Relay
 from tiflow.spec.python import last_resort
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
@@ -134,6 +138,110 @@ def test_files_name_the_packages_and_a_lock_file_pins_them(cluster: Cluster, whe
         file.unlink()
 
     assert [next(job.results()).value for job in jobs] == ["1\n", "2\n", "1\n"]
+
+
+def write(directory: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def project(name: str, needs: list[str], rest: str = "") -> str:
+    return f'[project]\nname = "{name}"\nversion = "7"\ndependencies = {needs}\n{rest}\n'
+
+
+@pytest.mark.parametrize("env", ["uv.lock", "pyproject.toml", "requirements.txt"])
+def test_a_project_with_local_dependencies_works_as_if_it_were_installed(
+    cluster: Cluster, wheels: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, env: str
+):
+    own = """scripts.app = "app:main"
+[build-system]
+requires = ["absent"]
+[tool.uv]
+workspace.members = ["members/*"]
+sources = { part.workspace = true, large.path = "libs/large" }"""
+    code = """
+import importlib.metadata, subprocess, sys
+import part, large, shop
+def main(): print(importlib.metadata.version("app"), large.VERSION, part.VERSION, shop.VERSION)
+def child(_): return subprocess.check_output([sys.executable, "-Ic", "import app; app.main()"], text=True)
+"""
+    files = {"pyproject.toml": project("app", ["part", "large"], own), "src/app/__init__.py": code}
+    files |= {"members/part/pyproject.toml": project("part", ["shop==1"]), "members/part/src/part.py": "VERSION = 3"}
+    files |= {"libs/large/pyproject.toml": project("large", []), "libs/large/large.py": "VERSION = 'mine'"}
+    write(top := tmp_path / "top", files | {"requirements.txt": "-e .\n"})
+    monkeypatch.chdir(top)
+    subprocess.run([find_uv_bin(), "lock", "-qn", "--no-index", "-f", wheels, "-p", sys.executable], check=True)
+    client = cluster.client()
+    jobs = [client.run_command(["app"], working_dir=".", env=env, env_vars={"PATH": "/bin"}, result="stdout")]
+    (top / "libs/large/large.py").write_text("VERSION = 'edited'")
+    jobs += [client.run_python("app:child", [0], working_dir=".", env=env, path=[])]
+    top.rename(tmp_path / "moved")
+
+    assert [next(job.results()).value for job in jobs] == ["7 mine 3 1\n", "7 edited 3 1\n"]
+    assert sum(builds(cluster, job.id) for job in jobs) == 1
+
+
+def test_programs_import_from_src_without_an_environment(cluster: Cluster, tmp_path: Path):
+    write(tmp_path, {"src/app.py": "import other", "more/other.py": "print(1)"})
+    options = {"working_dir": tmp_path, "env_vars": {"PYTHONPATH": "more"}}
+    job = cluster.client().run_command([sys.executable, "-m", "app"], result="stdout", **options)
+
+    assert next(job.results()).value == "1\n"
+
+
+@pytest.mark.parametrize(
+    ("settings", "outcome"),
+    [
+        ('constraint-dependencies = ["shop<2"]', "1\n"),
+        ('override-dependencies = ["shop==1"]', "1\n"),
+        ("of-the-future = true", "`of-the-future`"),
+        ('sources.shop.path = "../shop"', "shop is not in working_dir"),
+    ],
+)
+def test_settings_of_uv_are_followed_or_refused(cluster: Cluster, tmp_path: Path, settings: str, outcome: str):
+    own = project("app", ["shop"], f"[tool.uv]\n{settings}")
+    write(tmp_path, {"app/pyproject.toml": own, "shop/pyproject.toml": project("shop", [])})
+    options = {"working_dir": tmp_path / "app", "env": tmp_path / "app/pyproject.toml"}
+    job = cluster.client().run_command(["shop"], result="stdout", **options)
+
+    assert outcome in (job.wait(timeout_s=60).error or next(job.results()).value)
+
+
+def test_builds_that_hang_do_not_delay_other_projects(new_cluster, wheels: Path, tmp_path: Path):
+    config = {"packages": {"wheels": str(wheels)}}
+    cluster = new_cluster(masters=1, executors=1, slots=BUILDS_MAX + 1, executor_config=config)
+    client, code = cluster.client(), f"import tempfile, time; tempfile.mkdtemp(dir='{tmp_path}'); time.sleep(600)"
+    client.projects.set("other")
+    for number in range(BUILDS_MAX):
+        make_source(wheels, f"stuck{number}", code)
+        client.run_command(["true"], env=[f"stuck{number}"])
+    eventually(lambda: len(os.listdir(tmp_path)) == BUILDS_MAX)
+
+    assert not client.run_command(["till"], env=["till"], project="other").wait(timeout_s=30).error
+    cluster.kill("e1")
+
+
+def test_a_build_on_a_full_disk_offers_the_tasks_to_other_executors(cluster: Cluster, wheels: Path):
+    make_source(wheels, "full", "open('/dev/full', 'wb', 0).write(b'x')")
+    job = cluster.client().run_command(["true"], env=["full"], retries_max=0)
+
+    eventually(lambda: builds(cluster, job.id, "no_room_for_tasks"))
+    job.cancel()
+
+
+def test_the_work_of_a_relay_ends_with_its_build():
+    with socket.create_server(("127.0.0.1", 0)) as index:
+        relay = Relay(f"http://me:s3cret@127.0.0.1:{index.getsockname()[1]}/simple")
+        url = urlsplit(relay.url)
+        login = base64.b64encode(f"{url.username}:{url.password}".encode())
+        with socket.create_connection((url.hostname, url.port)) as build:
+            build.sendall(b"GET /simple/ HTTP/1.0\r\nAuthorization: Basic %s\r\n\r\n" % login)
+            with index.accept()[0] as request:
+                request.settimeout(30)
+                assert request.recv(1 << 16).startswith(b"GET /simple/")
+                relay.close()
+                assert request.recv(1) == b""
 
 
 def test_a_failed_build_names_the_package_and_is_not_repeated_for_each_task(cluster: Cluster):
@@ -269,18 +377,31 @@ def test_a_build_uses_an_index_without_knowing_its_password(new_cluster, tmp_pat
         output = next(client.run_command(argv, env=["shop"], result="stdout").results()).value
         unlisted = "shop @ ${UV_DEFAULT_INDEX}/../shop-1-py3-none-any.whl"
         errors = [client.run_command(["true"], env=[one]).wait(timeout_s=60).error for one in ("spy", unlisted)]
+        own = []
+        for place in ("simple", "corp"):  # the first needs the password of the executor
+            index = f'[[tool.uv.index]]\nurl = "http://127.0.0.1:{server.server_port}/{place}"\ndefault = true'
+            write(tmp_path, {"pyproject.toml": project("app", ["shop"], index)})
+            own.append(client.run_command(["shop"], env=tmp_path / "pyproject.toml").wait(timeout_s=60).error)
         server.shutdown()
 
     assert output.startswith("1\n")
     assert "Failed to build `spy==1`" in errors[0]
     assert "ZeroDivisionError" in errors[0]
     assert "403 Forbidden" in errors[1]
+    assert not own[0]
+    assert "/corp" in own[1]
     assert "s3cret" not in "".join([output, *errors, cluster.log("e1"), (tmp_path / "seen").read_text()])
 
 
 @pytest.mark.parametrize(
     ("env", "error"),
-    [("numpy==2", "must be a list"), ({"A": "b"}, "only commands"), (["A=b"], "not a package"), ("no.txt", "no.txt")],
+    [
+        ("numpy==2", "must be a list"),
+        ({"A": "b"}, "only commands"),
+        (["A=b"], "not a package"),
+        ("no.txt", "no.txt"),
+        (["-e ./lib"], "local path"),
+    ],
 )
 def test_a_wrong_env_is_refused(cluster: Cluster, env: object, error: str):
     with pytest.raises(tiflow.InvalidArgument, match=error):

@@ -577,6 +577,7 @@ class Recorder:
         sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)
         first = replace(group, secrets={}, outputs=("*",), attachments=(pack,), files=replace(sent, stdin="text"))
         files = Files("/p", "/p", ("{item}",), (OutputsOf("main", True),), stdin_file="a", is_sent=True, start="b")
+        files = replace(files, has_src=True)
         groups = (
             first,
             replace(first, name="data", files=replace(sent, stdin_data=b"data")),

@@ -56,6 +56,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
     if isinstance(work, Framework):  # an update replaces the workers if their path differs
         digest = hashlib.sha256(repr(packer.attachments).encode())
         work = replace(work, path=(*work.path, f"{os.devnull}/{digest.hexdigest()[:16]}"))
+    files = replace(files, has_src=_has_src({source.name for source in code}))
     return replace(
         group,
         work=work,
@@ -125,7 +126,7 @@ class _Places:
 
     def _map_path(self, path: Sequence[str], names: set[str]) -> tuple[str, ...]:
         own = [name for name in map(self._name_of, path) if name is not None]
-        own += [".", *["src"] * ("src" in names and "src/__init__.py" not in names)]
+        own += [".", *["src"] * _has_src(names)]
         # through a parent of the directory, tasks would import the original
         others = [one for one in path if not PurePath(self.root).is_relative_to(os.path.realpath(one))]
         others = [one for one in others if self._name_of(one) is None]
@@ -147,6 +148,10 @@ class _Places:
 
     def _from_start(self, name: str) -> str:
         return os.path.relpath(f"/{name}", f"/{self.start}")
+
+
+def _has_src(names: set[str]) -> bool:
+    return "src" in names and "src/__init__.py" not in names
 
 
 def _bytecode(code: Sequence[Source]) -> Iterator[Source]:

@@ -57,5 +57,6 @@ def _with_packages(group: GroupSpec, upload: Upload) -> GroupSpec:
         return group
     from tiflow.client.package_files import read_package_files
 
-    blob = upload.add(read_package_files(group.packages.file), name=group.packages.file)
+    working_dir = group.files.working_dir if group.files else ""
+    blob = upload.add(read_package_files(group.packages.file, working_dir), name=group.packages.file)
     return replace(group, attachments=(*group.attachments, Attachment(blob, "packages")))

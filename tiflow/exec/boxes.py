@@ -36,6 +36,7 @@ class Box:
     def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, *, has_tmp: bool) -> None:
         self.path, self.uid, self.variables = path, uid, variables
         self.work_dir = ""  #: of the current process
+        self.gid = 0  #: further group of the current process; 0: none
         self.is_reused = False
         self._key = key
         self._token_fd = -1
@@ -57,7 +58,7 @@ class Box:
     @property
     def order(self) -> Message:
         """What the guardian must know."""
-        return {"path": self.path, "uid": self.uid, "is_reused": self.is_reused}
+        return {"path": self.path, "uid": self.uid, "gid": self.gid, "is_reused": self.is_reused}
 
     def explain(self, error: str, directory: str) -> str:
         """Add to the error of a task how its box may have caused it. `directory`: where it should have started."""
@@ -136,10 +137,11 @@ class Boxes:
                 os.makedirs(directory, exist_ok=True)
                 os.chmod(directory, 0o711)
 
-    def take(self, name: str) -> Box:
+    def take(self, name: str, gid: int = 0) -> Box:
         """Return a box for a new process. `name`: of its working directory, which the caller or the process makes."""
         box = self._free.pop() if self._free else self._new_box()
         box.open(name)
+        box.gid = gid
         return box
 
     def release(self, box: Box, *, may_run: bool = False) -> None:

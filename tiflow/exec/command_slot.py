@@ -87,7 +87,7 @@ class CommandSlot:
         self.token = token
         self.run = run
         self.started = started  #: s, CLOCK_BOOTTIME
-        self.box = boxes.take(token)
+        self.box = boxes.take(token, run.assignment.gid)
         self.box.write_token(run)
         self.work_dir = self.box.work_dir
         self._boxes = boxes

@@ -188,6 +188,7 @@ async def _serve(
     from tiflow.exec.journal import Journal
     from tiflow.exec.masters import Masters
     from tiflow.exec.members import Members
+    from tiflow.exec.project_groups import ProjectGroups
     from tiflow.exec.runner import Runner, now
     from tiflow.exec.session import Identity, Session
     from tiflow.exec.task_files import TaskFiles
@@ -219,6 +220,7 @@ async def _serve(
     task_files = TaskFiles(data_dir, reserve_bytes, members.masters, channels, agent.has)
     environments = Environments(config, settings, guardian, boxes)
     steps: list[Step] = [blobs.prepare, task_files.prepare, environments.prepare]
+    steps.append(ProjectGroups(data_dir, sandbox.uids).prepare)
     runner = Runner(agent, guardian, journal, settings, members, boxes, steps)
     environments.in_use = task_files.in_use = runner.assignments
     task_files.has_free_slot = lambda: agent.busy_slots < agent.slots

@@ -12,7 +12,7 @@ import structlog
 
 from tiflow import shared_store
 from tiflow.errors import InvalidArgument
-from tiflow.exec import capacity, keeping, layout, member_protocol, procs, task_user
+from tiflow.exec import capacity, keeping, layout, member_protocol, procs, task_paths, task_user
 from tiflow.exec.actions import Action, Assignment, Kill, KillAll, Run, Skip, Terminate
 from tiflow.exec.agent import Agent
 from tiflow.exec.attempt_limits import Attempt
@@ -310,6 +310,8 @@ class Runner:
         self._commands[run.slot] = command
         env = self.settings.env | self._variables(run) | command.box.variables | env
         env |= self._identity(run)
+        if isinstance(assignment.spec.work, Command):
+            env |= task_paths.completed(assignment.spec, command.work_dir, env, assignment.variables)
         if run.start in assignment.traceparents:
             env.setdefault("TRACEPARENT", assignment.traceparents[run.start])
         # an item may be a relative path

@@ -9,6 +9,7 @@ Standard library only: the guardian imports this.
 
 import contextlib
 import errno
+import grp
 import math
 import os
 import pwd
@@ -47,7 +48,7 @@ class TaskUser(NamedTuple):
     def variables(self) -> dict[str, str]:
         return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name}
 
-    def become(self, uid: int) -> None:
+    def become(self, uid: int, further_gid: int = 0) -> None:
         """Give a child of the guardian this uid and the group of this user, permanently and without capabilities.
         Its stdout and stderr must be its own pipes already. Raises OSError."""
         parent = os.getppid()
@@ -55,6 +56,8 @@ class TaskUser(NamedTuple):
             os.fchown(fd, uid, self.gid)  # programs open /dev/stdout
         if uid != self.uid:
             os.umask(0o002)  # later tasks have other uids, and must be able to continue with its files
+        if further_gid:
+            os.setgroups([*os.getgroups(), further_gid])
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(uid, uid, uid)
         linux.keep_capabilities(0)  # the kernel drops them only if the previous user was root
@@ -107,9 +110,14 @@ def _check_uids(uids: range, user: TaskUser) -> None:
     taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids] + ["this executor"] * (os.geteuid() in uids)
     if taken:
         raise Unusable(f"task-uids has the uid of {taken[0]}; choose an unused range")
-    mapped = [[*map(int, line.split())] for line in procs.read("/proc/self/uid_map").splitlines()]
-    if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
-        raise Unusable("task-uids has uids that this container lacks; choose a range in /proc/self/uid_map")
+    if groups := [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]:  # see `project_groups`
+        raise Unusable(f"task-uids has the gid of the group {groups[0]}; choose an unused range")
+    for kind in ("uid", "gid"):
+        mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
+        if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
+            raise Unusable(
+                f"task-uids has {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
+            )
 
 
 @contextlib.contextmanager

@@ -21,7 +21,7 @@ from msgspec import Meta, Struct, convert, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
-from tiflow.exec import functions, layout, outputs, procs, unfinished
+from tiflow.exec import functions, layout, outputs, procs, task_paths, unfinished
 from tiflow.exec.envs import entry
 from tiflow.exec.functions import Batch, Functions
 from tiflow.exec.procs import boot_ns
@@ -182,6 +182,7 @@ class Worker:
     def __init__(self, fd: int, memory: mmap.mmap, settings: Settings) -> None:
         self._settings = settings
         self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
+        self._paths: dict[str, str] = {}  #: see `task_paths`
         self._sent: SentDirectory | None = None  #: the same, if the job has sent files
         self._meter = Meter()
         self._tasks = 0
@@ -303,12 +304,15 @@ class Worker:
             self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
             if batch.spec.limits != _UNLIMITED or self._settings.lent:
                 apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
+            if batch.spec.packages is not None or batch.spec.files is not None:
+                os.environ.update(batch.variables)
+                self._paths = task_paths.completed(batch.spec, self._settings.work_dir, os.environ, batch.variables)
+                os.environ.update(self._paths)  # .pth files need them
             if batch.spec.packages is not None:
-                os.environ.update(batch.variables)  # .pth files run code
                 entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
             self._files.watch()
         self._meter.begin()
-        for name, value in batch.variables.items():
+        for name, value in (batch.variables | self._paths if self._paths else batch.variables).items():
             _set_variable(name.encode(), value.encode())
         return self._work_dir
 

@@ -376,15 +376,17 @@ class Workers:
 
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its job, or in a clean one."""
-        key = _key(run.assignment)
-        found = next((process for process in reversed(self._idle) if process.key == key), None)
+        key, gid = _key(run.assignment), run.assignment.gid
+        found = next((one for one in reversed(self._idle) if one.key == key and gid in (0, one.box.gid)), None)
         if found is not None:
             self._idle.remove(found)
         else:
             while self._clean and not self._clean[0].box.exists:  # it was forked while the disk was full
                 self._end(self._clean.pop(0))
             if self._settings.preload and run.assignment.spec.packages is not None:
-                found = self._fork(preloads=False)  # native code cannot be unloaded
+                found = self._fork(preloads=False, gid=gid)  # native code cannot be unloaded
+            elif gid:  # clean processes have given up the right to join a group
+                found = self._fork(gid=gid)
             else:
                 found = self._clean.pop(0) if self._clean else self._fork()
             found.key, found.assignment = key, replace(run.assignment, items=())
@@ -417,10 +419,11 @@ class Workers:
         while len(self._clean) < self._clean_wanted:
             self._clean.append(self._fork())
 
-    def _fork(self, *, preloads: bool = True) -> WorkerProcess:
+    def _fork(self, *, preloads: bool = True, gid: int = 0) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
         process = WorkerProcess(token, self._settings, self._recent, self._boxes, self._on_notification)
+        process.box.gid = gid
         self._guardian.start_worker(token, process.box, process.child_fds, preloads=preloads)
         process.close_child_fds()
         return process

@@ -282,6 +282,7 @@ class Files(Record, frozen=True):
     #: whether the attachments have the files. Then relative paths in `GroupSpec.work` are relative to `start`
     is_sent: bool = False
     start: str = ""  #: where tasks start in their copy; "": at its top
+    has_src: bool = False  #: whether the modules of `working_dir` are in its directory `src`
 
     @property
     def has_directory(self) -> bool:

@@ -6,8 +6,17 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Blob, Framework, GroupSpec, Packages
 from tiflow.spec.rules import check_fields
 
-#: the names of the files in the blob of a group, which is a msgpack map of their texts
-REQUIREMENTS, CONSTRAINTS, PROJECT, LOCK = "requirements.txt", "constraints.txt", "pyproject.toml", "uv.lock"
+#: The blob of a group is a msgpack map of files. INDEX has the URL of the default index that SETTINGS name
+REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX = "requirements.txt", "constraints.txt", "uv.toml", "index"
+PYTHONS = "requires-python"  #: the file with this value of the project
+#: the directory with the local projects (`client.local_projects`), their files, and the module that builds them
+TREE, PROJECT, LOCK, BACKEND = "local", "pyproject.toml", "uv.lock", "tiflow_backend"
+#: a requirement with a relative path
+LOCAL = re.compile(
+    r"(?P<before>(?:-e|--editable)[\s=]*|[\w.-]+(?:\[[^]]*\])?\s*@\s*|)(?:file:)?"
+    r"(?P<path>\.[^\s\[;]*|\w[\w.-]*/[^\s\[;]*)(?P<after>(?:[\s\[;].*)?)"
+)
+FILES_MAX = 1_000
 FILES_BYTES_MAX = 16 << 20
 CHARS_MAX = 4_096  #: of a requirement or a path
 BUILDING = "builds the environment"  #: what an executor does; see `exec.preparing.doing`
@@ -38,6 +47,8 @@ def check_packages(group: GroupSpec, packages: Packages, at: str) -> None:
     for text in packages.requirements:
         if re.fullmatch(r"[A-Z_][A-Z0-9_]*=[^=].*", text):
             raise InvalidField(key, "is not a package; environment variables are a dict or a table", text)
+        if LOCAL.fullmatch(text):
+            raise InvalidField(key, "is a local path; write it into a requirements file, and name that file", text)
     if ":" in packages.prebuilt:  # it becomes a part of PATH
         raise InvalidField(key, "must be a path without a colon", packages.prebuilt)
 

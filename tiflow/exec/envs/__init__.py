@@ -2,6 +2,7 @@
 
 cache     which environments an executor has; the step that prepares assignments
 build     runs uv in a box
+backend   installs the metadata of local projects
 index     where uv finds packages
 relay     keeps the password of an index from builds
 trees     moves an environment out of its box

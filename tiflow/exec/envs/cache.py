@@ -12,8 +12,8 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -21,12 +21,12 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.config.executor import ExecutorConfig
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec import attempt_limits, disk, layout
 from tiflow.exec.actions import Assignment
 from tiflow.exec.boxes import REMOVER, Box, Boxes
 from tiflow.exec.envs import entry, trees
-from tiflow.exec.envs.build import Build
+from tiflow.exec.envs.build import Build, failure
 from tiflow.exec.envs.index import Index
 from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.preparing import doing
@@ -38,7 +38,7 @@ from tiflow.spec.model import Command, Packages
 from tiflow.spec.packages import BUILDING, describe, files_of
 from tiflow.values import show_bytes
 
-BUILDS_MAX = 4  #: at the same time
+BUILDS_MAX = 4  #: at the same time. Beyond that, each project can still run one
 REMEMBERED_S = 60.0  #: time for which a failed build, or a successful check, holds for further tasks of its job
 DISK_CHECK_S, SIZE_CHECK_S = 0.1, 2.0
 PREBUILT_CHECK_S_MAX = 30.0
@@ -65,7 +65,8 @@ class Environments:
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
         self._builds: dict[str, asyncio.Task[None]] = {}  #: by key
         self._waiters: Counter[asyncio.Task[None]] = Counter()
-        self._turns = asyncio.Semaphore(BUILDS_MAX)
+        self._building: Counter[str] = Counter()  #: by project
+        self._turn_ended = asyncio.Event()
         self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
         with suppress(OSError):  # there is none yet
             for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
@@ -76,7 +77,7 @@ class Environments:
                         REMOVER.submit(remove_tree, found.path)
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """Return the assignment with its environment. Raises CannotRun, OSError."""
+        """Return the assignment with its environment. Raises CannotRun, NoSpace, OSError."""
         if (packages := assignment.spec.packages) is None:
             return assignment
         if packages.prebuilt:
@@ -118,14 +119,14 @@ class Environments:
     async def _cached(self, packages: Packages, assignment: Assignment) -> str:
         key = _key(assignment)
         while (directory := self._use(key)) is None:
-            if (failure := self._outcomes.get(attempt := (key, assignment.job_uid, assignment.attempt))) is not None:
-                raise type(failure)(str(failure))
+            if (failed := self._outcomes.get(attempt := (key, assignment.job_uid, assignment.attempt))) is not None:
+                raise type(failed)(str(failed))
             if key not in self._builds:
                 self._builds[key] = asyncio.create_task(self._build(key, packages, assignment))
             try:
                 with doing(BUILDING):
                     await self._wait_for(key, self._builds[key])
-            except (CannotRun, OSError) as error:
+            except (CannotRun, NoSpace, OSError) as error:
                 self._remember(attempt, error)
                 raise
         return directory
@@ -151,9 +152,22 @@ class Environments:
                 del self._waiters[build], self._builds[key]
                 build.cancel()
 
+    @asynccontextmanager
+    async def _turn(self, project: str) -> AsyncIterator[None]:
+        """Builds can hang until their time limit. Those of one project must not delay other projects."""
+        while self._building[project] and self._building.total() >= BUILDS_MAX:
+            self._turn_ended.clear()
+            await self._turn_ended.wait()
+        self._building[project] += 1
+        try:
+            yield
+        finally:
+            self._building -= Counter([project])
+            self._turn_ended.set()
+
     async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
         name, files = f"env = {describe(packages)}", files_of(assignment.spec)
-        async with self._turns:
+        async with self._turn(assignment.project):
             started_s, box = time.monotonic(), self._boxes.take("build")
             build = Build(self._guardian, box, self._index, self._variables)
             running = asyncio.create_task(build.run(packages, f"{assignment.blob_dir}/{files and files.sha256}"))
@@ -162,7 +176,7 @@ class Environments:
                 built = await _in_thread(self._publish, key, build.directory, name)
                 if self._built.setdefault(key, built) is not built:  # a canceled build has finished meanwhile
                     REMOVER.submit(self._remove, built.path)
-            except (CannotRun, OSError) as error:
+            except (CannotRun, NoSpace, OSError) as error:
                 log.info("environment_failed", job=assignment.job_id, error=str(error))
                 raise
             finally:
@@ -174,7 +188,7 @@ class Environments:
         self._evict(self._config.packages.cache_bytes)
 
     async def _watch(self, running: asyncio.Task[None], box: Box, name: str) -> None:
-        """Wait for a build, within the limits of time and space. Raises CannotRun, OSError."""
+        """Wait for a build, within the limits of time and space. Raises CannotRun, NoSpace, OSError."""
         config = self._config
         started_s = measured_s = time.monotonic()
         while not (await asyncio.wait([running], timeout=DISK_CHECK_S))[0]:
@@ -183,7 +197,7 @@ class Environments:
             # before the reserve is reached, at which tasks are killed
             if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve_bytes):
                 self._evict(0)
-                raise OSError(f"{name} cannot be built: the disk of the executor is full")
+                raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
                 if await asyncio.to_thread(attempt_limits.size, box.path, box.uid) > config.limits.disk_bytes:
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
@@ -204,7 +218,7 @@ class Environments:
             os.rename(draft, path := self._new_path(f"{key}.{size_bytes}."))
             sync_directory(self._directory)
         except OSError as error:
-            raise OSError(f"{name} cannot be kept: {error.strerror}") from None
+            raise failure(f"{name} cannot be kept", error) from None
         finally:
             remove_tree(draft)
         return _Built(path, size_bytes)

@@ -63,6 +63,7 @@ def enter(directory: str, spec: GroupSpec) -> None:
         site.PREFIXES.append(sys.base_prefix)
         for one in site.getsitepackages([sys.base_prefix]):
             site.addsitedir(one)
+    sys.path_importer_cache.clear()  # the code of local projects has not been unpacked yet
 
 
 def _own_path() -> list[str]:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
 from urllib.parse import quote
 
 from tiflow.config.packages import PackagesConfig
@@ -27,6 +28,13 @@ _URL = re.compile(
 )
 
 
+class Opened(NamedTuple):
+    """The indexes of one build. Relays replace those that have a login."""
+
+    variables: dict[str, str]  #: of uv
+    relays: dict[str, Relay]  #: by the URL of their index, without the login
+
+
 class Index:
     def __init__(self, config: PackagesConfig, environ: Mapping[str, str]) -> None:
         found = {ours: environ[name] for name, ours in _OF_PIP.items() if environ.get(name)}
@@ -44,17 +52,16 @@ class Index:
         self._variables = found
 
     @contextmanager
-    def opened(self) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
-        """Yield the variables of uv for one build, in which relays replace the indexes that have a login, and the
-        origins of these indexes by those of their relays. Raises OSError."""
-        origins: dict[str, str] = {}
+    def opened(self, own_default: str) -> Iterator[Opened]:
+        """`own_default`: the index that the job wants instead of PyPI, if any. Raises OSError."""
+        by_url: dict[str, Relay] = {}
 
         def relayed(url: re.Match[str]) -> str:
             if not (login := url["login"] or self._login_of(url["name"] or "")):
                 return url[0]
             relay = Relay(f"{url['scheme']}{login}{url['host']}{url['path']}")
             relays.callback(relay.close)
-            origins[f"http://127.0.0.1:{relay.server_address[1]}"] = relay.origin
+            by_url[f"{url['scheme']}{url['host']}{url['path']}".rstrip("/")] = relay
             return relay.url
 
         with ExitStack() as relays:
@@ -63,10 +70,13 @@ class Index:
                 for name, value in self._variables.items()
                 if not name.endswith(_LOGINS)
             }
-            if origins:
+            # Variables win over the files of the job. Our index could have other packages with the same names
+            if own_default and "//pypi.org/" not in own_default and not self.is_offline:
+                variables = {name: value for name, value in variables.items() if name not in _WITH_URLS}
+            if by_url:
                 others = variables.pop("NO_PROXY", "") or variables.get("no_proxy", "")
                 variables["no_proxy"] = f"127.0.0.1,{others}"
-            yield variables, origins
+            yield Opened(variables, by_url)
 
     def _login_of(self, index_name: str) -> str:
         prefix = f"UV_INDEX_{re.sub('[.-]', '_', index_name).upper()}"

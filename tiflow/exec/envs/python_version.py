@@ -1,21 +1,19 @@
-"""Checks `requires-python` of a project, which uv ignores when it installs only the dependencies."""
+"""Checks `requires-python` of a project, which uv does not always do, and not with a remedy."""
 
 import platform
-import tomllib
 
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.python.versions import LABEL
 
 
-def check(name: str, project: str) -> None:
-    """Raise CannotRun if the text of a pyproject.toml excludes the Python of this executor."""
+def check(name: str, wanted: str) -> None:
+    """Raise CannotRun if `wanted` excludes the Python of this executor."""
     from packaging.specifiers import SpecifierSet
 
     own = platform.python_version().rstrip("+")
     try:
-        wanted = tomllib.loads(project)["project"]["requires-python"]
         fits = SpecifierSet(wanted).contains(own, prereleases=True)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # none, or uv reports it
+    except ValueError:  # uv reports it
         return
     if not fits:
         raise CannotRun(

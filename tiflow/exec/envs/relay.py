@@ -1,6 +1,9 @@
 """Lets one build read a package index that needs a password, without knowing it.
 
-A build runs code of the job, and uv expands variables in requirements. So the password must stay in the agent.
+A build runs code of the job, and uv expands variables in requirements. So the password must stay out of its box.
+A build also decides how much work the relay has. So the relay is a process, which is killed when the build ends.
+
+Standard library only: this file is run as a program.
 """
 
 import base64
@@ -8,8 +11,12 @@ import hmac
 import html
 import os
 import re
+import resource
 import shutil
+import socket
 import socketserver
+import subprocess
+import sys
 import threading
 import urllib.request
 from contextlib import suppress
@@ -23,31 +30,45 @@ CONNECTIONS_MAX = 64  #: uv downloads 50 files at a time
 PAGE_BYTES_MAX = 64 << 20
 LINKS_MAX = 1_000_000
 SILENCE_S_MAX = 60.0
-_POLL_S = 0.1
+MEMORY_BYTES_MAX = 512 << 20
+_STACK_BYTES = 512 << 10
 _HREF = re.compile(r"""href=["']([^"']*)["']""")
 
 
-class Relay(socketserver.ThreadingTCPServer):
-    """Serves the pages below `index_url`, and the files that they link to, at `url` on the loopback interface. Its
-    threads run until `close`. Raises OSError."""
-
-    daemon_threads, block_on_close, request_queue_size = True, False, CONNECTIONS_MAX
+class Relay:
+    """Serves the pages below `index_url`, and the files that they link to, at `url` on the loopback interface, until
+    `close`. Raises OSError."""
 
     def __init__(self, index_url: str) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
         index, token = urlsplit(index_url), os.urandom(16).hex()
-        address = f"127.0.0.1:{self.server_address[1]}"
-        self.url = f"http://build:{token}@{address}{index.path}"
-        self.expected = _basic(f"build:{token}")
-        self.login = _basic(f"{unquote(index.username or '')}:{unquote(index.password or '')}")
-        self.origin = f"{index.scheme}://{index.netloc.rpartition('@')[2]}"
-        self._own_origin, self._top = f"http://{address}", unquote(index.path).rstrip("/")
-        self._linked: set[str] = set()
-        self._free = threading.Semaphore(CONNECTIONS_MAX)
-        threading.Thread(target=self._serve, name="tiflow-index", daemon=True).start()
+        self.origin = _origin(index_url)
+        with socket.create_server(("127.0.0.1", 0), backlog=CONNECTIONS_MAX) as listener:
+            self.address = f"127.0.0.1:{listener.getsockname()[1]}"
+            self.url = f"http://build:{token}@{self.address}{index.path}"
+            argv, fds = [sys.executable, "-IS", __file__, str(listener.fileno())], [listener.fileno()]
+            self._process = subprocess.Popen(argv, 0, stdin=subprocess.PIPE, pass_fds=fds, process_group=0)
+        assert self._process.stdin is not None
+        self._process.stdin.write(f"{token} {index_url}\n".encode())  # others can read a command line
 
     def close(self) -> None:
-        threading.Thread(target=self.shutdown, daemon=True).start()  # it waits for the next poll
+        self._process.kill()
+        threading.Thread(target=self._process.communicate, daemon=True).start()
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    daemon_threads = True
+
+    def __init__(self, listener: socket.socket, token: str, index_url: str) -> None:
+        super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
+        self.socket, index = listener, urlsplit(index_url)
+        self.expected = _basic(f"build:{token}")
+        self.login = _basic(f"{unquote(index.username or '')}:{unquote(index.password or '')}")
+        self.origin = _origin(index_url)
+        self.rewriting = threading.Lock()  #: a page needs several times its size meanwhile
+        self._own_origin = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        self._top = unquote(index.path).rstrip("/")
+        self._linked: set[str] = set()
+        self._free = threading.Semaphore(CONNECTIONS_MAX)
 
     def allows(self, target: str) -> bool:
         """The password may be good for more than packages."""
@@ -65,7 +86,7 @@ class Relay(socketserver.ThreadingTCPServer):
         return self._own_origin + url.removeprefix(self.origin)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._free.acquire(timeout=_POLL_S)
+        return self._free.acquire()
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
@@ -76,10 +97,6 @@ class Relay(socketserver.ThreadingTCPServer):
     def handle_error(self, request: Any, client_address: Any) -> None:
         """uv reports the broken connection."""
 
-    def _serve(self) -> None:
-        with self:
-            self.serve_forever(_POLL_S)
-
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
     """uv follows them, so that other hosts do not get the password."""
@@ -89,7 +106,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: Relay
+    server: _Server
     timeout = SILENCE_S_MAX
 
     def do_GET(self) -> None:
@@ -120,10 +137,14 @@ class _Handler(BaseHTTPRequestHandler):
             self._begin(200, {"Content-Type": kind, "Content-Length": response.headers.get("Content-Length")})
             shutil.copyfileobj(response, self.wfile, 1 << 20)
             return
-        page = _HREF.sub(
-            lambda found: f'href="{html.escape(self.server.link(self.path, html.unescape(found[1])))}"',
-            response.read(PAGE_BYTES_MAX).decode(errors="replace"),
-        ).encode()
+        if len(page := response.read(PAGE_BYTES_MAX)) == PAGE_BYTES_MAX or response.length:
+            self.send_error(502)  # with a part of the page, uv would choose other versions
+            return
+        with self.server.rewriting:
+            page = _HREF.sub(
+                lambda found: f'href="{html.escape(self.server.link(self.path, html.unescape(found[1])))}"',
+                page.decode(errors="replace"),
+            ).encode()
         self._begin(200, {"Content-Type": kind, "Content-Length": str(len(page))})
         self.wfile.write(page)
 
@@ -138,5 +159,25 @@ class _Handler(BaseHTTPRequestHandler):
         """The errors of uv say enough."""
 
 
+def _origin(url: str) -> str:
+    parts = urlsplit(url)
+    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
+
+
 def _basic(login: str) -> str:
     return f"Basic {base64.b64encode(login.encode()).decode()}"
+
+
+def _main() -> None:
+    os.nice(10)
+    with suppress(ValueError):  # the limit is lower already
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    threading.stack_size(_STACK_BYTES)
+    server = _Server(socket.socket(fileno=int(sys.argv[1])), *sys.stdin.readline().split())
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    sys.stdin.read()  # until the agent has ended
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _main()

@@ -77,7 +77,7 @@ class Sandbox:
         if policy.pids:
             namespaces.isolate(ipc=policy.level == "strict", network=policy.no_network)
         if self._user is not None:
-            self._user.become(box["uid"])
+            self._user.become(box["uid"], box["gid"])
             if policy.seccomp and box["uid"] != self._user.uid:  # tasks with their own uids may be hostile
                 seccomp.refuse(seccomp.BLOCKING)
         elif self._drops_capabilities:

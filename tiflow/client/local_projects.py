@@ -1,0 +1,147 @@
+"""Describes the projects on this machine that an environment installs: the job's own, and its path dependencies.
+
+Executors get only the pyproject.toml of each, with `exec.envs.backend` as its build backend. uv resolves them as it
+does here, and installs their metadata. Their code comes with `working_dir`, so an edit needs no new environment.
+"""
+
+import glob
+import importlib.metadata
+import os
+import sys
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, PROJECT, TREE
+
+UNKNOWN_VERSION = "0+unknown"
+#: the keys of [tool.uv] that describe a project. The others are settings
+OF_PROJECT = (
+    *("sources", "workspace", "package", "managed", "conflicts", "environments", "required-environments"),
+    *("dev-dependencies", "default-groups", "dependency-groups", "build-backend"),
+)
+
+
+class LocalProjects:
+    """`working_dir`: the directory that is sent; "": none. `own`: the project of the job, whose code tasks may not
+    need. `is_locked`: whether a lock file has all dependencies. Methods raise InvalidArgument."""
+
+    def __init__(self, working_dir: str, own: str, *, is_locked: bool) -> None:
+        self._own, self._is_locked = own, is_locked
+        self._working_dir = working_dir and os.path.realpath(working_dir)
+        self._files: dict[str, bytes] = {}  #: by absolute path
+
+    def add(self, path: str) -> None:
+        """Add a project with those that it refers to, or a file. uv reports what does not exist, if it needs it."""
+        path = os.path.normpath(path)
+        if len(self._files) > FILES_MAX:
+            raise InvalidArgument(f"env: must have at most {FILES_MAX} local dependencies, one of which is {path}")
+        if os.path.isfile(path):
+            self._files[path] = read_bytes(path)
+        elif is_project(path) and (file := f"{path}/{PROJECT}") not in self._files:
+            document = read_toml(file)
+            self._files[file] = tomlkit.dumps(self._stand_in(path, document)).encode()
+            for other in _referred(path, document):
+                self.add(other)
+            self.add(workspace_of(path))
+
+    def name_of(self, path: str) -> str:
+        """Return the name of a path in the blob, when all have been added. It is the same for each checkout."""
+        top = os.path.commonpath([path, *map(os.path.dirname, self._files)])
+        return os.path.normpath(f"{TREE}/{os.path.relpath(path, top)}")
+
+    def files(self) -> dict[str, bytes]:
+        return {self.name_of(path): data for path, data in sorted(self._files.items())}
+
+    def _stand_in(self, directory: str, document: dict[str, Any]) -> dict[str, Any]:
+        uv = {key: one for key, one in table(document, "tool", "uv").items() if key in (*OF_PROJECT, "index")}
+        rest = {"dependency-groups": table(document, "dependency-groups"), "tool": {"uv": uv}}
+        if "project" not in document and "workspace" in uv:
+            return rest
+        project = dict(table(document, "project"))
+        dynamic = str(project.pop("dynamic", ""))
+        code = os.path.realpath(f"{directory}/src" if _has_src(directory) else directory)
+        own = {"code": code}
+        if not project or ("dependencies" in dynamic and not self._is_locked and directory != self._own):
+            own["error"] = f"{directory} has no dependencies in [project] of its {PROJECT}; list them there"
+        elif self._working_dir and not Path(code).is_relative_to(self._working_dir):
+            error = f"{directory} is not in working_dir; send a directory that contains it"
+            own = {"code": ""} if directory == self._own else {"error": error}
+        elif self._working_dir:
+            own["code"] = os.path.relpath(code, self._working_dir)
+        if project and "version" not in project:
+            project["version"] = _installed_version(str(project.get("name")), directory)
+        backend = {"requires": [], "build-backend": BACKEND, "backend-path": ["."]}
+        rest["tool"]["tiflow"] = own
+        return {"build-system": backend, **({"project": project} if project else {}), **rest}
+
+
+def is_project(directory: str) -> bool:
+    return any(os.path.isfile(f"{directory}/{name}") for name in (PROJECT, "setup.py"))
+
+
+def workspace_of(directory: str) -> str:
+    """Return the root of the uv workspace to which a project belongs; the project itself if there is none."""
+    for parent in (directory, *map(str, Path(directory).parents)):
+        with suppress(InvalidArgument):
+            if "workspace" in table(document := read_toml(f"{parent}/{PROJECT}"), "tool", "uv"):
+                return parent if directory in _members(parent, document) else directory
+    return directory
+
+
+def table(document: Any, *keys: str) -> dict[str, Any]:
+    """Return a nested table; an empty one if there is none."""
+    for key in keys:
+        document = document.get(key) if isinstance(document, dict) else None
+    return document if isinstance(document, dict) else {}
+
+
+def read_toml(path: str) -> dict[str, Any]:
+    """Return {} if there is no such file. Raises InvalidArgument."""
+    try:
+        return tomllib.loads(read_bytes(path).decode("utf-8-sig")) if os.path.exists(path) else {}
+    except ValueError as error:
+        raise InvalidArgument(f"env: {path} is not valid TOML: {error}") from None
+
+
+def read_bytes(path: str) -> bytes:
+    """Raises InvalidArgument."""
+    try:
+        with open(path, "rb") as file:
+            return file.read(FILES_BYTES_MAX + 1)
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(f"env: {path} cannot be read: {getattr(error, 'strerror', error)}") from None
+
+
+def _referred(directory: str, document: dict[str, Any]) -> list[str]:
+    """An absolute path names a place on the executors."""
+    sources = table(document, "tool", "uv", "sources").values()
+    paths = [table(one).get("path") for source in sources for one in (source if type(source) is list else [source])]
+    relative = [f"{directory}/{path}" for path in paths if isinstance(path, str) and not os.path.isabs(path)]
+    return [*relative, *_members(directory, document)]
+
+
+def _members(directory: str, document: dict[str, Any]) -> list[str]:
+    def matches(key: str) -> set[str]:
+        patterns = table(document, "tool", "uv", "workspace").get(key)
+        found = (glob.glob(str(one), root_dir=directory) for one in (patterns if type(patterns) is list else ()))
+        return {os.path.normpath(os.path.join(directory, name)) for names in found for name in names}
+
+    return sorted(filter(os.path.isdir, matches("members") - matches("exclude")))
+
+
+def _has_src(directory: str) -> bool:
+    return os.path.isdir(f"{directory}/src") and not os.path.exists(f"{directory}/src/__init__.py")
+
+
+def _installed_version(name: str, directory: str) -> str:
+    """Only the build backend can compute a dynamic version. It did so when the project was installed here."""
+    path = [*glob.glob(f"{glob.escape(workspace_of(directory))}/.venv/lib/*/site-packages"), *sys.path]
+    for found in importlib.metadata.distributions(name=name, path=path):
+        if f'"{Path(directory).resolve().as_uri()}"' in (found.read_text("direct_url.json") or ""):
+            return found.version
+    return UNKNOWN_VERSION

@@ -1,0 +1,27 @@
+"""The variables by which the programs of a task find its environment and its code."""
+
+import os
+from collections.abc import Mapping
+
+from tiflow.spec.model import GroupSpec
+
+
+def completed(
+    spec: GroupSpec, work_dir: str, variables: Mapping[str, str], prepared: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the variables to add to `variables`, in which those of the job may have replaced the `prepared` ones.
+    `work_dir`: the own directory of the task."""
+    added = {}
+    python_path = [variables.get("PYTHONPATH", "")]
+    if spec.packages is not None:
+        programs = f"{prepared['VIRTUAL_ENV']}/bin"
+        if not variables["PATH"].startswith(f"{programs}:"):
+            added["PATH"] = f"{programs}:{variables['PATH']}"
+        python_path.append(prepared["PYTHONPATH"])
+    if spec.files is not None and spec.files.working_dir:
+        added["TIFLOW_WORKING_DIR"] = work_dir
+        if spec.files.has_src:
+            python_path.append(f"{work_dir}/src")
+    if any(python_path[1:]):
+        added["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, python_path)))
+    return added
