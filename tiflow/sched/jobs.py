@@ -207,11 +207,12 @@ def rerun_lost(draft: Draft, command: RerunLost) -> None:
     executor = state.executors.get(row.executor)
     bit = 1 << (command.index - row.start)
     rerun = int.from_bytes(row.rerun, "little")
-    if command.files_stop and not job.closed and job.spec.on_lost_result == "rerun":
-        tasks = max(0, min(command.files_stop, row.stop) - command.index)
-        if bits := ((bit << tasks) - bit) & ~rerun:
-            _run_again(draft, job, command.row, bits)
-    if rerun & bit or job.closed or command.files_stop:
+    if command.files_stop:
+        missing = ((bit << max(0, min(command.files_stop, row.stop) - command.index)) - bit) & ~rerun
+        if missing and job.spec.on_lost_result == "rerun" and not job.closed:
+            _run_again(draft, job, command.row, missing)
+        return
+    if rerun & bit or job.closed:
         return
     url = _urls(row)[command.index - row.start]
     if url is None:
