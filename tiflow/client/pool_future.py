@@ -33,9 +33,10 @@ class PoolFuture(InputFuture):
     def result(self, timeout: float | None = None) -> Any:
         self._wait(timeout)
         try:
-            if (error := self.exception(0)) is not None:  # Future ignores an exception whose truth value is false
+            if (error := super().exception(0)) is not None:  # Future ignores an exception whose truth value is false
                 raise error
-            self.fetch_left()
+            if self.outcome is not None:
+                self.fetch_left()
             return super().result(0)
         finally:
             self = error = None  # type: ignore[assignment]  # breaks a reference cycle with the raised exception
@@ -106,5 +107,6 @@ def set_outcome(future: PoolFuture, outcome: bytes | Handle[Any]) -> None:
     except BaseException as error:  # noqa: BLE001  what the call raised, or what its pickle does
         future.set_exception(error)
     else:
-        future.outcome = outcome if future.is_input else None
+        if future.is_input:
+            future.outcome = outcome
         future.set_result(value)

@@ -178,7 +178,7 @@ class PoolJob:
         self._check_open()
         futures: list[PoolFuture] = []
         pending: list[PendingCall] = []
-        pickled, name = None, name_of(function)
+        pickled, name, is_plain = None, name_of(function), True
         for args, kwargs in arguments:
             future = PoolFuture(self)
             future.wanted = wanted
@@ -189,6 +189,7 @@ class PoolJob:
                 if type(call.function) is bytes and type(call.arguments) is bytes:
                     _check_size(call)
                 else:
+                    is_plain = False
                     call.packed = [one for one in (call.function, call.arguments) if isinstance(one, Packed)]
             except Exception as error:  # noqa: BLE001  whatever the user's __reduce__ raises
                 for note in pickler.describe_problem_globals(function):
@@ -206,9 +207,13 @@ class PoolJob:
             self._main, self._main_s = pickler.dump_main(), time.monotonic()
         with self._changed:
             self._check_open()
-            staged = [call for call in pending if self._stage(call)]
+            if is_plain and not self._in_order:
+                self._pending.extend(pending)
+                pending.clear()
+            else:
+                pending = [call for call in pending if self._stage(call)]
             self._changed.notify()
-        for call in staged:
+        for call in pending:
             self._inputs.add(call)
         return futures
 
