@@ -54,14 +54,6 @@ def show_bytes(size: int) -> str:
     return f"{size}B"
 
 
-def show_size(size_bytes: float) -> str:
-    """Format a size for reading: `1.5 GiB`, `20 KiB`, `1000 bytes`."""
-    for unit in ("TiB", "GiB", "MiB", "KiB"):
-        if size_bytes >= _UNITS_BYTES[unit]:
-            return f"{size_bytes / _UNITS_BYTES[unit]:.1f}".removesuffix(".0") + f" {unit}"
-    return f"{size_bytes:.0f} bytes"
-
-
 def show_offset(offset_ms: int) -> str:
     """Return, for example, "3.2 s ahead of"."""
     return f"{abs(offset_ms) / 1_000:.1f} s {'ahead of' if offset_ms > 0 else 'behind'}"

@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from tiflow import terminal
 from tiflow.client.leases import Lease, Leases
 from tiflow.client.progress_bar import ProgressBar
 from tiflow.errors import (
@@ -27,7 +28,6 @@ from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.holder_routes import HolderRoutes
 from tiflow.spec.blobs import PART_BYTES, Kept, Part, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
-from tiflow.values import show_size
 
 #: returns `size` bytes of a blob from an offset on: read(offset, size)
 Read: TypeAlias = Callable[[int, int], bytes]
@@ -92,7 +92,7 @@ class Blobs:
         except BaseException as error:
             self.leases.end(lease.id)
             if type(error) in (ResourceExhausted, InvalidArgument, Unavailable, FailedPrecondition):
-                raise type(error)(f"{name} ({show_size(size_bytes)}) cannot be sent: {error}") from None
+                raise type(error)(f"{name} ({terminal.size(size_bytes)}) cannot be sent: {error}") from None
             raise
         return lease
 
@@ -177,7 +177,7 @@ class Blobs:
                 todo.append(blob)
             else:
                 offset = 0
-            bar.show(done_bytes, total_bytes, f"sending {name}, {show_size(total_bytes)}")
+            bar.show(done_bytes, total_bytes, f"sending {name}, {terminal.size(total_bytes)}")
 
     def read(self, project: str, blob: Blob) -> bytearray:
         """Return the content of a blob. Raises NotFound if no holder has it, and Unavailable."""
@@ -196,8 +196,8 @@ class Blobs:
                     until_s = time.monotonic() + self._masters.timeout_s
             time.sleep(RETRY_S)
         if failure is not None:
-            raise Unavailable(f"the value ({show_size(blob.size_bytes)}) cannot be fetched: {failure}")
-        raise NotFound(f"the value ({show_size(blob.size_bytes)}) is no longer in the cluster: {_WHY_GONE}")
+            raise Unavailable(f"the value ({terminal.size(blob.size_bytes)}) cannot be fetched: {failure}")
+        raise NotFound(f"the value ({terminal.size(blob.size_bytes)}) is no longer in the cluster: {_WHY_GONE}")
 
     def _read(self, route: Route, project: str, blob: Blob, data: bytearray) -> None:
         while len(data) < blob.size_bytes:

@@ -8,13 +8,13 @@ from typing import Any, Generic, TypeVar
 
 from msgspec.structs import replace
 
+from tiflow import terminal
 from tiflow.client.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import ATTACHMENTS_MAX, INLINE_BYTES_MAX, Attachment, Blob
 from tiflow.spec.python import calls, packing, pickler
 from tiflow.spec.python.packing import Package
-from tiflow.values import show_size
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class Handle(packing.Reference, Generic[T]):
         return value
 
     def __repr__(self) -> str:
-        return f"<tiflow.Handle of {show_size(self.size_bytes)} in project {self._upload.project}>"
+        return f"<tiflow.Handle of {terminal.size(self.size_bytes)} in project {self._upload.project}>"
 
 
 def put(value: T, upload: Upload, bytes_max: int = HANDLE_BYTES_MAX) -> Handle[T]:

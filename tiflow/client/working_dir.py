@@ -9,6 +9,7 @@ from collections.abc import Container, Iterator
 from itertools import chain
 from pathlib import Path
 
+from tiflow import terminal
 from tiflow.client.credentials import has_credentials
 from tiflow.client.ignore_rules import Rule, is_ignored, parse
 from tiflow.client.packing import Source, file_source
@@ -16,7 +17,6 @@ from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.spec import packs
 from tiflow.spec.field_errors import InvalidField
-from tiflow.values import show_size
 
 FILES_MAX = 10_000  #: each command copies them
 BYTES_MAX = 512 << 20
@@ -47,8 +47,10 @@ def list_files(root: str, named: Container[str] = ()) -> list[Source]:
             raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
     if (total := sum(one.size_bytes for one in found)) > BYTES_MAX:
         largest = sorted(found, key=lambda one: -one.size_bytes)[:_NAMED_MAX]
-        most = ", ".join(f"{one.name} ({show_size(one.size_bytes)})" for one in largest if one.size_bytes)
-        reason = f"must have at most {show_size(BYTES_MAX)}, got {show_size(total)}; the largest files are {most}"
+        most = ", ".join(f"{one.name} ({terminal.size(one.size_bytes)})" for one in largest if one.size_bytes)
+        reason = (
+            f"must have at most {terminal.size(BYTES_MAX)}, got {terminal.size(total)}; the largest files are {most}"
+        )
         raise InvalidField("working_dir", f"{reason}; {_REMEDY}", root)
     if keys := [one.name for one in found if one.name not in named and has_credentials(one)]:
         logging.getLogger(__name__).warning(

@@ -11,6 +11,7 @@ import grpc
 from msgspec import Raw
 from msgspec.structs import replace
 
+from tiflow import terminal
 from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec import layout, outputs
 from tiflow.exec.actions import Assignment
@@ -26,7 +27,6 @@ from tiflow.spec.model import Command
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.store import Store
-from tiflow.values import show_size
 
 #: time without progress after which tasks fail: the holders of their data may be restarting
 WAIT_S_MAX = 60.0
@@ -86,7 +86,7 @@ class Blobs:
             return assignment
         keys = [Key(assignment.project, one.blob) for one in attachments]
         try:
-            with doing(f"fetches {show_size(sum(key.blob.size_bytes for key in keys))}"):
+            with doing(f"fetches {terminal.size(sum(key.blob.size_bytes for key in keys))}"):
                 await self.fetch(keys)
         except NoSpace as error:
             raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
@@ -129,7 +129,7 @@ class Blobs:
             elif time.monotonic() - progress_s > WAIT_S_MAX or (keys[0] in self._given_up and not reason):
                 self._given_up |= dict.fromkeys(keys, time.monotonic())
                 blob = keys[0].blob
-                what = f"the data of this task ({show_size(blob.size_bytes)}, SHA-256 {blob.sha256:.12})"
+                what = f"the data of this task ({terminal.size(blob.size_bytes)}, SHA-256 {blob.sha256:.12})"
                 raise Unavailable(
                     f"{what} cannot be fetched: {reason}"
                     if reason

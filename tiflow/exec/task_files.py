@@ -14,6 +14,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
+from tiflow import terminal
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.exec import layout, unpacking
 from tiflow.exec.actions import Assignment
@@ -26,7 +27,6 @@ from tiflow.spec import packs
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
 from tiflow.spec.packs import Entry, Pack
-from tiflow.values import show_size
 
 WAIT_S_MAX = 20.0  #: time without progress after which files count as lost: an executor may be restarting
 RETRY_S = 0.5
@@ -200,7 +200,9 @@ class TaskFiles:
     async def _check_room(self) -> None:
         free = await self._free_bytes()
         if free < (needed := sum(one.missing_bytes for one in self._downloads.values())):
-            raise NoSpace(f"this executor needs {show_size(needed)} of disk space, and has {show_size(max(free, 0))}")
+            raise NoSpace(
+                f"this executor needs {terminal.size(needed)} of disk space, and has {terminal.size(max(free, 0))}"
+            )
 
     async def _free_bytes(self) -> int:
         disk = await asyncio.to_thread(os.statvfs, os.path.dirname(self._root))

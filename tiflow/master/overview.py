@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from tiflow import terminal
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.failed_jobs import FailedJobs
 from tiflow.master.job_list import list_jobs
@@ -22,7 +23,6 @@ from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
 from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
-from tiflow.values import show_size
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
@@ -119,7 +119,7 @@ def _failures(job: JobInfo) -> str:
 
 
 def _data_problem(risk: Risk) -> Problem:
-    size, count = show_size(sum(key.blob.size_bytes for key in risk.keys)), len(risk.keys)
+    size, count = terminal.size(sum(key.blob.size_bytes for key in risk.keys)), len(risk.keys)
     what = f"{size} in {count:,} blob{'s' * (count != 1)}"
     text = "on no executor or master that is running" if risk.state == "lost" else "with too few copies"
     jobs = ", ".join(risk.jobs)

@@ -12,13 +12,13 @@ from typing import TypeVar
 
 import structlog
 
+from tiflow import terminal
 from tiflow.errors import InvalidArgument, NoSpace, NotFound, Unavailable
 from tiflow.eventloop import Wakeup
 from tiflow.files import sync_directory
 from tiflow.spec.blobs import PART_BYTES, Key, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles, Damaged, Incoming
-from tiflow.values import show_size
 
 T = TypeVar("T")
 
@@ -124,8 +124,8 @@ class Store:
         if await self.lacks_bytes(missing):
             await self.discard_idle(IDLE_S, missing)
         if lacks_bytes := await self.lacks_bytes(missing):
-            size = show_size(sum(key.blob.size_bytes for key in missing))
-            raise NoSpace(f"{self.name} has no room for {size}: its disk lacks {show_size(lacks_bytes)}")
+            size = terminal.size(sum(key.blob.size_bytes for key in missing))
+            raise NoSpace(f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}")
         expected = self._expected.setdefault(project, {})
         expected |= {key: None for key in missing if key not in self.blobs}
         for key in list(islice(expected, max(0, len(expected) - EXPECTED_MAX))):

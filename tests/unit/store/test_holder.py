@@ -100,7 +100,7 @@ async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Pat
 
     await world.put(b"x" * 10)
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))
-    with pytest.raises(NoSpace, match="master m has no room for 20 bytes: its disk lacks 5 bytes"):
+    with pytest.raises(NoSpace, match="master m has no room for 20 B: its disk lacks 5 B"):
         await world.put(b"y" * 20)
 
 

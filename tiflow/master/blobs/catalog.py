@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec import Struct, field
 
+from tiflow import terminal
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
 from tiflow.spec.model import Blob
-from tiflow.values import show_size
 
 LEASED_MAX = 200_000  #: blobs in all leases of a project, which need memory here
 SPARE_JOBS_MAX = 16  #: archived jobs that are remembered for one blob
@@ -96,8 +96,8 @@ class Catalog:
         more_bytes, used_bytes = sum(key.blob.size_bytes for key in new), self.needed_bytes[project]
         if used_bytes + more_bytes > quota_bytes:
             raise ResourceExhausted(
-                f"project {project} may keep {show_size(quota_bytes)} of data in the cluster; it has "
-                f"{show_size(used_bytes)}, and this needs {show_size(more_bytes)} more; delete handles, wait for "
+                f"project {project} may keep {terminal.size(quota_bytes)} of data in the cluster; it has "
+                f"{terminal.size(used_bytes)}, and this needs {terminal.size(more_bytes)} more; delete handles, wait for "
                 f"jobs to end, or raise the quota with `tiflow project set {project} --data-max SIZE`"
             )
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from tiflow import terminal
 from tiflow.config.master import DataConfig
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError
 from tiflow.master.blobs.catalog import Catalog, Entry
@@ -24,7 +25,7 @@ from tiflow.sched.state import State
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.model import GroupSpec
 from tiflow.store.holder import machine
-from tiflow.values import is_loopback, show_size
+from tiflow.values import is_loopback
 
 if TYPE_CHECKING:
     from tiflow.master.leader import Leader
@@ -245,7 +246,7 @@ class Keeper:
         entries, keys = self.catalog.entries, set(_keys(job.spec.project, job.spec.groups))
         if self.knows_holders and (gone := [key for key in keys if not (key in entries and entries[key].holders)]):
             raise FailedPrecondition(
-                f"{show_size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no longer in "
+                f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no longer in "
                 "the cluster: they were removed for room or after data.keep, or their machines are down; submit the "
                 "job again"
             )

@@ -34,6 +34,8 @@ THE_INITIALIZER = "the initializer"  #: prefix of errors that break the whole po
 TRACEBACK_CHARS_MAX = 64 << 10
 PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
+_NUMBERS = _SIMPLE - {str, bytes}
+_SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
 SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
@@ -88,11 +90,10 @@ class PickledFunction:
 
     def dump_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Pickle the arguments for `call`."""
-        if (
-            not kwargs
-            and _SIMPLE.issuperset(map(type, args))
-            and sum(map(sys.getsizeof, args)) < INLINE_BYTES_MAX // 2
-        ):
+        if not kwargs and _NUMBERS.issuperset(map(type, args)):  # the size of these is found faster afterwards
+            if len(data := pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)) <= INLINE_BYTES_MAX:
+                return data
+        elif not kwargs and _SIMPLE.issuperset(map(type, args)) and sum(map(sys.getsizeof, args)) < _SIMPLE_BYTES_MAX:
             return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
         return self.dump_item((args, kwargs), (*args, *kwargs.values()))
 
