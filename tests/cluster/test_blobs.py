@@ -167,7 +167,38 @@ async def test_calls_can_be_chained_in_asyncio(cluster: Cluster):
         await client.executor() as pool,
     ):
         shared = asyncio.create_task(pool.submit(abs, -3))
-        assert await pool.submit(pow, pool.submit(sum, [shared, shared]), exp=shared) == 216
+        assert await pool.submit(pow, pool.submit(sum, asyncio.gather(shared, shared)), exp=shared) == 216
+
+
+async def test_awaiting_a_left_result_that_cannot_be_loaded_raises(client: tiflow.Client):
+    class Unloadable:
+        def __reduce__(self):
+            return int, (b"x" * 2 * MIB,)
+
+    with client.executor() as pool:
+        large = pool.submit(lambda _: Unloadable(), start := Future())
+        pool.submit(id, large)
+        start.set_result(0)
+        with pytest.raises(ValueError, match="invalid literal"):
+            async with asyncio.timeout(LONG_S):
+                await asyncio.wrap_future(large)
+
+
+def test_a_function_is_sent_again_if_a_generator_changes_its_handle(client: tiflow.Client):
+    class Function:
+        def __call__(self, same):
+            return same.handle
+
+    function = Function()
+    function.handle = client.put(0)
+
+    def rows():
+        for number in range(3):
+            function.handle = client.put(number)
+            yield function
+
+    with client.executor() as pool:
+        assert list(pool.map(function, rows())) == [0, 1, 2]
 
 
 def test_a_forged_page_fails_only_its_task(client: tiflow.Client):

@@ -1,6 +1,7 @@
 """Handles of values in the cluster, and the packages of calls that have large values, handles or futures."""
 
 import asyncio
+import weakref
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -94,14 +95,11 @@ class Packed:
 
     def __init__(self, package: Package, upload: Upload) -> None:
         self.package, self.upload = package, upload
+        self._content = package.sections, package.buffers, list(map(weakref.ref, package.inputs))
 
     def __eq__(self, other: object) -> bool:
-        """Whether the pickles are the same."""
-        own = self.package
-        return isinstance(other, Packed) and (own.sections, own.buffers) == (
-            other.package.sections,
-            other.package.buffers,
-        )
+        """Whether the pickles are the same, and refer to the same handles and futures."""
+        return isinstance(other, Packed) and self._content == other._content
 
     def waits_for(self) -> list[Future[Any]]:
         return [one for one in self.package.inputs if isinstance(one, Future)]

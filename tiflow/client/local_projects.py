@@ -66,7 +66,7 @@ class LocalProjects:
         dynamic = str(project.pop("dynamic", ""))
         code = os.path.realpath(f"{directory}/src" if _has_src(directory) else directory)
         own = {"code": code}
-        if not project or ("dependencies" in dynamic and not self._is_locked and directory != self._own):
+        if not project or ("'dependencies'" in dynamic and not self._is_locked and directory != self._own):
             own["error"] = f"{directory} has no dependencies in [project] of its {PROJECT}; list them there"
         elif self._working_dir and not Path(code).is_relative_to(self._working_dir):
             error = f"{directory} is not in working_dir; send a directory that contains it"
@@ -135,7 +135,9 @@ def _members(directory: str, document: dict[str, Any]) -> list[str]:
 
 
 def _has_src(directory: str) -> bool:
-    return os.path.isdir(f"{directory}/src") and not os.path.exists(f"{directory}/src/__init__.py")
+    """Whether the modules are in `src`, which may also be a package, or have only code in other languages."""
+    has_modules = next(Path(directory, "src").rglob("*.py"), None) is not None
+    return has_modules and not os.path.exists(f"{directory}/src/__init__.py")
 
 
 def _installed_version(name: str, directory: str) -> str:

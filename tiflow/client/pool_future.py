@@ -4,7 +4,8 @@ import math
 import sys
 import threading
 import time
-from concurrent.futures import CancelledError
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +45,20 @@ class PoolFuture(InputFuture):
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
         return super().exception(0)
+
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        """Callbacks such as that of asyncio expect a result unless there is an exception, so it is fetched first."""
+
+        def call(future: Future[Any]) -> None:
+            assert isinstance(future, PoolFuture)
+            if future.outcome is not None:
+                try:
+                    future.fetch_left()
+                except Exception as error:  # noqa: BLE001  also whatever its pickle raises
+                    future._exception = error
+            fn(future)
+
+        super().add_done_callback(call)
 
     def fetch_left(self) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""

@@ -50,7 +50,7 @@ class Inputs:
         if not left:
             self._queue.put(call)
         for future in list(left):
-            future.add_done_callback(partial(self._take, [call], left))
+            Future.add_done_callback(future, partial(self._take, [call], left))  # it does not need the result
 
     def _take(self, box: list[PendingCall], left: set[Future[Any]], done: Future[Any]) -> None:
         """A future keeps its callbacks, so the call is in a box that is emptied."""

@@ -1,5 +1,6 @@
 """Tells an executor where the output files of an earlier group are, which its tasks have as inputs."""
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -7,11 +8,11 @@ from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master.slices import in_slices
 from tiflow.rpc import api
 from tiflow.sched.commands import RerunLost
-from tiflow.sched.model import group_spec
+from tiflow.sched.model import ResultRow, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.tasks import runs
 
-ATTEMPTS_MAX = 20  #: of a task whose files are computed again, so that a job ends even if they are always lost
+SUCCESSES_MAX = 10  #: of a task whose files are computed again, so that a job ends even if they are always lost
 RERUNS_MAX = 2_000  #: result rows per request; the others follow when these have run
 
 
@@ -52,15 +53,22 @@ async def reruns(state: State, request: api.FindOutputs) -> list[RerunLost]:
     if request.lost is None or job is None or group is None or job.spec.on_lost_result != "rerun":
         return []
     (executor, start, stop), commands = request.lost, []
+    successes = Counter[int]()  # by the first task of a row
     with suppress(KeyError):  # the job was retried or deleted meanwhile
         async for number, row in in_slices(state.results.of_group(job.uid, group.name)):
             is_lost = (
                 row.outcome == "succeeded" and row.executor == executor and row.start < stop and start < row.stop
             )
-            if is_lost and row.attempt < ATTEMPTS_MAX:
+            successes[row.start] += row.outcome == "succeeded"
+            if is_lost and successes[row.start] < SUCCESSES_MAX and _has_valid(row, start, stop):
                 commands.append(RerunLost(job.uid, number, max(start, row.start), files_stop=min(stop, row.stop)))
     is_current = group.mod_revision == request.known_revision and state.groups.get((job.uid, group.name)) is group
     return commands[:RERUNS_MAX] if is_current else []
+
+
+def _has_valid(row: ResultRow, start: int, stop: int) -> bool:
+    valid = ((1 << (row.stop - row.start)) - 1) & ~int.from_bytes(row.rerun, "little")
+    return any(first < stop and start < last for first, last in runs(valid, row.start))
 
 
 def _needs_all(state: State, request: api.FindOutputs) -> bool:

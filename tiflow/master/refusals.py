@@ -9,11 +9,13 @@ from tiflow.sched.tables import GroupKey
 from tiflow.spec.selectors import matches
 
 AVOIDED_S = 30.0
+REMEMBERED_S = 7_200.0  #: that an executor has refused; each of the others may need a long build to find that out
 
 
 class Refusals:
     def __init__(self) -> None:
         self._until_s: dict[GroupKey, dict[str, float]] = {}  #: by group and executor uid
+        self._refused: dict[GroupKey, tuple[float, set[str]]] = {}  #: when the last one has refused, and all of them
 
     def add(self, state: State, key: GroupKey, executor: str, targets: Iterable[str], now_s: float) -> bool:
         """Avoid an executor. Return False instead if no other one of `targets` is left for the group, so that its
@@ -21,7 +23,13 @@ class Refusals:
         job, group = state.job_of(key[0]), state.groups.get(key)
         if job is None or group is None:
             return False
-        spec, refused = group_spec(job, group), {executor, *self.avoided(now_s).get(key, ())}
+        self._refused = {
+            one: known
+            for one, known in self._refused.items()
+            if now_s - known[0] < REMEMBERED_S and one in state.groups
+        }
+        spec, refused = group_spec(job, group), {executor, *self._refused.get(key, (0.0, ()))[1]}
+        self._refused[key] = now_s, refused
         for other in (state.executors[uid] for uid in targets if uid not in refused):
             fits = all(capacity_of(other, name) >= need for name, need in spec.resources.items())
             if fits and other.name not in state.drains and matches(spec.selectors, other.labels):

@@ -109,7 +109,8 @@ class Build:
     def _relayed(self, text: bytes) -> bytes:
         """Let a job name an index whose password the executor has."""
         for url, relay in self._relays.items():
-            text = text.replace(url.encode(), relay.url.rstrip("/").encode(), FILES_MAX)
+            whole = re.escape(url.encode()) + rb"(?![\w.~%:-])"  # not the beginning of another URL
+            text = re.sub(whole, relay.url.rstrip("/").encode(), text, count=FILES_MAX)
         return text
 
     async def _uv(self, *arguments: str, secrets: Mapping[str, str] | None = None) -> str:

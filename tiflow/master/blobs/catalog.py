@@ -97,8 +97,8 @@ class Catalog:
         if used_bytes + more_bytes > quota_bytes:
             raise ResourceExhausted(
                 f"project {project} may keep {terminal.size(quota_bytes)} of data in the cluster; it has "
-                f"{terminal.size(used_bytes)}, and this needs {terminal.size(more_bytes)} more; delete handles, wait for "
-                f"jobs to end, or raise the quota with `tiflow project set {project} --data-max SIZE`"
+                f"{terminal.size(used_bytes)}, and this needs {terminal.size(more_bytes)} more; delete handles, "
+                f"wait for jobs to end, or raise the quota with `tiflow project set {project} --data-max SIZE`"
             )
 
     # ---- what is needed

@@ -246,9 +246,9 @@ class Keeper:
         entries, keys = self.catalog.entries, set(_keys(job.spec.project, job.spec.groups))
         if self.knows_holders and (gone := [key for key in keys if not (key in entries and entries[key].holders)]):
             raise FailedPrecondition(
-                f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no longer in "
-                "the cluster: they were removed for room or after data.keep, or their machines are down; submit the "
-                "job again"
+                f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no "
+                "longer in the cluster: they were removed for room or after data.keep, or their machines are down; "
+                "submit the job again"
             )
 
     def note_deletion(self, uid: int) -> None:

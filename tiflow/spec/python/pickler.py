@@ -31,6 +31,7 @@ DEFINITIONS_BYTES_MAX = 128 << 10  #: size of the definitions that are sent for 
 #: a function that uses one of these names may look up any global of the script: `df.query("size > @LIMIT")`
 _LOOK_UP = frozenset({"__main__", "eval", "exec", "get_type_hints", "globals", "query", "vars"})
 _CONSTANT = (str, bytes, tuple, frozenset, FunctionType, BuiltinFunctionType, ModuleType)
+_ASYNCIO = frozenset({"_asyncio", "asyncio.futures", "asyncio.tasks"})  #: importing it would slow down workers
 _INPUTS = (packing.Reference, Future)
 _SUBCLASSES = "__subclasses__"
 _OWN_MODULES = frozenset({__name__, script.__name__, reducers.__name__, packing.__name__, "cloudpickle.cloudpickle"})
@@ -110,7 +111,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return import_module, ("__main__",)
         if issubclass(kind, BaseException):
             return reducers.reduce_exception(obj) or NotImplemented
-        if issubclass(kind, _INPUTS) or (kind.__module__ == "_asyncio" and kind.__name__ in ("Future", "Task")):
+        if issubclass(kind, _INPUTS) or (kind.__module__ in _ASYNCIO and hasattr(kind, "_asyncio_future_blocking")):
             return self._reduce_input(obj)
         if kind.__module__ == "partd.file":
             raise pickle.PicklingError(_DASK_SHUFFLE)
