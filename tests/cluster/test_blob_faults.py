@@ -201,7 +201,7 @@ def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluste
     eventually(lambda: job.info().succeeded == 4)
     lost = [task.index for task in client.tasks(job.id, group="a") if task.executor == "e1"]
     lose(cluster, "e1")  # the only slot that is left must first run the earlier tasks
-    cluster.wait_executors(1)
+    eventually(lambda: [one.name for one in client.executors() if one.state != "gone"] == ["e2"])
     (tmp_path / "go").touch()
 
     ended = [one for one in job.results(outcomes=True) if one.group == "b"]

@@ -55,6 +55,7 @@ class Build:
         self.directory = f"{box.path}/env"
         self._variables = {name: one for name, one in variables.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
         self._variables |= box.variables | {"UV_CACHE_DIR": f"{box.path}/cache", "UV_PYTHON_DOWNLOADS": "never"}
+        self._variables["UV_NO_WRAP"] = "1"  # `_reason` chooses whole lines
         self._name = ""
         self._relays: Mapping[str, Relay] = {}
 
