@@ -1,6 +1,7 @@
 """A holder with real files, and the leader's catalog, when messages are repeated, late or lost."""
 
 import asyncio
+import math
 from hashlib import sha256
 from pathlib import Path
 from unittest.mock import Mock
@@ -15,6 +16,7 @@ from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
 from tiflow.master.blobs.keeper import Keeper
 from tiflow.rpc import api
+from tiflow.sched.state import State
 from tiflow.spec.blobs import Key, Orders, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles
@@ -32,7 +34,8 @@ class World:
     def __init__(self, directory: Path) -> None:
         self.files = BlobFiles(str(directory / "blobs"), 0)
         self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
-        self.keeper = Keeper(Mock(sessions={}), Mock(), DataConfig(), ["m:1"], Mock(), Mock())
+        leader = Mock(sessions={}, wall_ms=lambda: 1)
+        self.keeper = Keeper(leader, State, DataConfig(), ["m:1"], Mock(), Mock())
         self.keeper._settled_s = 0
         self.on_reply = asyncio.Event()
         self.on_reply.set()
@@ -89,6 +92,23 @@ async def test_after_a_lost_order_the_leader_learns_of_the_blob_again(tmp_path: 
     await world.holder._report()
 
     assert world.has(key) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("is_leader_new", "was_just_used", "stays"), [(True, False, True), (False, True, True), (False, False, False)]
+)
+async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool, was_just_used: bool, stays: bool
+):
+    monkeypatch.setattr("tiflow.master.blobs.keeper.LINGER_S", math.inf if was_just_used else 0)
+    world = World(tmp_path)
+    world.keeper._settled_s = math.inf if is_leader_new else 0
+    key = await world.put(b"data")
+
+    await world.keeper.sweep()
+    await world.holder._report()
+
+    assert (key in world.holder.store.blobs) == stays
 
 
 async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Path):
