@@ -6,6 +6,11 @@ cd "$(dirname "$0")/.."
 
 site=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 pwd >"$site/tiflow-checkout.pth"
+# for the fixture tiflow_cluster, as in pyproject.toml
+info="$site/tiflow_checkout-0.dist-info"
+mkdir -p "$info"
+printf 'Metadata-Version: 2.1\nName: tiflow-checkout\nVersion: 0\n' >"$info/METADATA"
+printf '[pytest11]\ntiflow = tiflow.pytest_plugin\n' >"$info/entry_points.txt"
 
 mkdir -p bin
 cat >bin/tiflow.new <<'LAUNCHER'

@@ -1,7 +1,7 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, of `tiflow.aio` for asyncio, of `tiflow.framework` for job types,
-and of `tiflow.testing` for their tests. Everything else may change in any release.
+of `tiflow.testing` for their tests, and of `tiflow.joblib`. Everything else may change in any release.
 
 The suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms` is a point in
 time, in milliseconds since 1970.
@@ -12,11 +12,13 @@ Example::
 
     import tiflow
 
-    client = tiflow.Client("ip0:10240,ip1:10240,ip2:10240")
-    with client.executor() as pool:  # a concurrent.futures.Executor
-        print(list(pool.map(len, ["a", "bb"])))
-    job = client.run_command(["gzip", "{item}"], items=["a.log", "b.log"])
-    job.wait()
+    @tiflow.task(retries=2)
+    def square(x):
+        return x * x
+
+    with tiflow.cluster() as cluster:
+        print(tiflow.gather(square.map(range(10))))
+        cluster.client.run_command(["gzip", "{item}"], items=["a.log", "b.log"]).wait()
 """
 
 from importlib import import_module
@@ -33,7 +35,9 @@ __all__ = [
     "AuditCheck",
     "AuditLine",
     "BrokenPool",
+    "CallOptions",
     "Client",
+    "Cluster",
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
@@ -81,6 +85,7 @@ __all__ = [
     "RunInfo",
     "ScheduleInfo",
     "SecretInfo",
+    "Task",
     "TaskAttempts",
     "TaskFailed",
     "TaskFile",
@@ -93,8 +98,16 @@ __all__ = [
     "TokenInfo",
     "Unauthenticated",
     "Unavailable",
+    "Workers",
     "__version__",
+    "as_completed",
+    "cluster",
+    "gather",
     "load_job",
+    "put",
+    "task",
+    "wait",
+    "workers",
 ]
 
 #: names that tasks and job masters use; they are loaded without the client
@@ -102,7 +115,9 @@ _WITHOUT_CLIENT = {
     "Limits": "tiflow.spec.model",
     "PlacementPolicy": "tiflow.spec.model",
     "RetryPolicy": "tiflow.spec.model",
+    "Task": "tiflow.client.task",
     "TaskStopped": "tiflow.errors",
+    "task": "tiflow.client.task",
 }
 
 

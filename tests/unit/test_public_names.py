@@ -11,15 +11,16 @@ from tiflow.client import public
 
 ROOT = Path(__file__).parents[2]
 NAMES = """
-    Alert AlreadyExists Attempt AuditCheck AuditLine BrokenPool Client ClusterEvent ClusterInfo ClusterOverview
-    Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding GroupProgress Handle
-    HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList JobOptions JobSpec
-    JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown PermissionDenied
-    PlacedTask PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected ResourceExhausted
-    Result RetryPolicy RunInfo ScheduleInfo SecretInfo TaskAttempts TaskFailed TaskFile TaskInfo TaskOptions
-    TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable __version__ load_job
+    Alert AlreadyExists Attempt AuditCheck AuditLine BrokenPool CallOptions Client Cluster ClusterEvent ClusterInfo
+    ClusterOverview Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding GroupProgress
+    Handle HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList JobOptions
+    JobSpec JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown
+    PermissionDenied PlacedTask PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected
+    ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo SecretInfo Task TaskAttempts TaskFailed TaskFile
+    TaskInfo TaskOptions TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable Workers
+    __version__ as_completed cluster gather load_job put task wait workers
 """
-PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
 
 
 def test_all_contains_exactly_the_public_names():
@@ -37,6 +38,7 @@ def test_a_task_can_use_tiflow_without_loading_the_client():
     code = """
 import sys, tiflow
 tiflow.RetryPolicy(backoff_s=1.5), tiflow.PlacementPolicy(), tiflow.Limits(), tiflow.TaskStopped
+tiflow.task(retries=1, timeout="1s")(abs)(1)
 sys.exit("grpc" in sys.modules)
 """
     subprocess.run([sys.executable, "-c", code], check=True)

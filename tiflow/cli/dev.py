@@ -79,6 +79,7 @@ LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
     type=click.Path(exists=True, dir_okay=False),
     help="Settings of all masters, for example [traces]; see conf/master.toml.",
 )
+@click.option("--parent", type=int, hidden=True, help="Also stop when this process, the parent, has ended.")
 def dev(
     data_dir: str | None,
     masters: int,
@@ -89,6 +90,7 @@ def dev(
     sandbox: str | None,
     opens: bool,
     master_config: str | None,
+    parent: int | None,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C or SIGTERM, for development and tests.
 
@@ -133,7 +135,7 @@ def dev(
             cluster.report_sandbox()
         if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
             echo(f"--open: no browser was found; open {page} yourself, or set BROWSER", err=True)
-        while not stop.asked:
+        while not stop.asked and parent in (None, os.getppid()):
             cluster.report_ended()
             time.sleep(POLL_S)
         echo("stopping", err=True)

@@ -1,10 +1,11 @@
 """The futures of the calls of a pool."""
 
+import asyncio
 import math
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -45,6 +46,28 @@ class PoolFuture(InputFuture):
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
         return super().exception(0)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        """Wait for the result in a coroutine. If that is canceled, so is the call, unless it is running."""
+        return self._awaited().__await__()
+
+    async def _awaited(self) -> Any:
+        """`asyncio.wrap_future` would hang if the call raises StopIteration."""
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake(_: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(ended.set)
+
+        try:
+            if self.done() and self.outcome is not None:
+                await asyncio.to_thread(self.fetch_left)
+            self.add_done_callback(wake)
+            await ended.wait()
+        except asyncio.CancelledError:
+            self._cancel_unless_running()
+            raise
+        return self.result()
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
         """Callbacks such as that of asyncio expect a result unless there is an exception, so it is fetched first."""

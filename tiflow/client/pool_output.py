@@ -18,7 +18,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
 from tiflow.spec.packages import BUILDING
-from tiflow.spec.python import calls
+from tiflow.spec.python import calls, initializer
 from tiflow.terminal import escape
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
@@ -30,7 +30,9 @@ LAST_S_MAX = 3.0  #: time limit for reading the remaining output after all calls
 def name_of(function: Callable[..., Any]) -> str:
     """Return the name of a function for the lines of its output."""
     while isinstance(function, partial):
-        function = function.args[0] if function.func is calls.call_each else function.func
+        if function.func is initializer.call_method:
+            return str(function.args[0])
+        function = function.args[0] if function.func in (calls.call_each, calls.call_with_retries) else function.func
     return str(getattr(function, "__name__", type(function).__name__))
 
 

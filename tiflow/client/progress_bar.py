@@ -5,7 +5,8 @@ import sys
 import threading
 import time
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Self
 
 from tiflow.terminal import escape
@@ -19,7 +20,7 @@ class ProgressBar:
     def __init__(self) -> None:
         self._began_s, self._share, self._text, self._line = time.monotonic(), 0.0, "", ""
         self._messages: deque[str] = deque()
-        self._done = threading.Event()
+        self._done, self._lock, self._is_hidden = threading.Event(), threading.Lock(), False
         self._thread = threading.Thread(target=self._redraw, name="tiflow-progress", daemon=True)
 
     def __enter__(self) -> Self:
@@ -38,11 +39,24 @@ class ProgressBar:
         """Print a line above the bar, where it is not cut."""
         self._messages.append(message)
 
+    @contextmanager
+    def hidden(self) -> Iterator[None]:
+        """Erase the bar for a while."""
+        with self._lock:
+            self._is_hidden = True
+            self._write("")
+        try:
+            yield
+        finally:
+            self._is_hidden = False
+
     def _redraw(self) -> None:
         while not self._done.wait(REDRAW_S):
             minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
             bar = ("█" * int(self._share * WIDTH)).ljust(WIDTH, "░")
-            self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
+            with self._lock:
+                if not self._is_hidden:
+                    self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
 
     def _write(self, line: str) -> None:
         with suppress(OSError, ValueError):  # the terminal is gone

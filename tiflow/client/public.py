@@ -1,6 +1,11 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
+from concurrent.futures import wait as wait
+
 from tiflow.client.client import Client as Client
+from tiflow.client.connection import Cluster as Cluster
+from tiflow.client.connection import cluster as cluster
+from tiflow.client.connection import put as put
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
 from tiflow.client.handles import Handle as Handle
@@ -12,6 +17,13 @@ from tiflow.client.options import TaskOptions as TaskOptions
 from tiflow.client.pool import PoolExecutor as PoolExecutor
 from tiflow.client.pool_job import BrokenPool as BrokenPool
 from tiflow.client.results import Result as Result
+from tiflow.client.task import CallOptions as CallOptions
+from tiflow.client.task import Task as Task
+from tiflow.client.task import task as task
+from tiflow.client.waiting import as_completed as as_completed
+from tiflow.client.waiting import gather as gather
+from tiflow.client.workers import Workers as Workers
+from tiflow.client.workers import workers as workers
 from tiflow.errors import AlreadyExists as AlreadyExists
 from tiflow.errors import FailedPrecondition as FailedPrecondition
 from tiflow.errors import Internal as Internal

@@ -22,6 +22,7 @@ from tiflow.security.tokens import TOKEN_VARIABLES
 from tiflow.values import DEFAULT_ADDRESS, parse_addresses
 
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
+CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())
 
 
 def choose(given: Context, name: str | None = None) -> tuple[str, Context]:

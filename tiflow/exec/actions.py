@@ -31,6 +31,7 @@ class Assignment(Struct, frozen=True):
     reserve_bytes: int = 0  #: disk space that the copies of these files must leave free
     variables: dict[str, str] = {}  #: environment variables that the preparation has added
     gid: int = 0  #: further group that the tasks need; see `project_groups`
+    failures: int = 0  #: earlier attempts that have failed
 
     def mask(self) -> Mask:
         return Mask(self.spec.secrets, self.secrets)

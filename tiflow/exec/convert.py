@@ -40,6 +40,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         start=message.start,
         stop=message.stop,
         attempt=message.attempt,
+        failures=message.failures,
         items=items,
         left=message.left,
         tentative=message.tentative,

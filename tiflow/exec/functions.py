@@ -40,6 +40,7 @@ class Batch(Struct, array_like=True, frozen=True):
     traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
     blob_dir: str = ""  #: see `Assignment`
     reserve_bytes: int = 0  #: see `Assignment`
+    failures: int = 0  #: see `Assignment`
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""

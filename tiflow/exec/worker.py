@@ -29,7 +29,7 @@ from tiflow.exec.results import Keeper, ResultTooLarge
 from tiflow.exec.sent_directory import SentDirectory
 from tiflow.exec.streams import Streams
 from tiflow.exec.worker_resources import Meter, WorkDirectory, apply_limits, resident_bytes
-from tiflow.spec.failures import CannotRun, cut, describe_with, traceback_of
+from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
 from tiflow.spec.model import (
     ERROR_CHARS_MAX,
     RESULT_INLINE_BYTES_MAX,
@@ -293,7 +293,7 @@ class Worker:
         return rss - self._rss_before > self._settings.growth_bytes_max
 
     def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
-        self._number, running.group = batch.number, batch.spec
+        self._number, running.group, running.failures = batch.number, batch.spec, batch.failures
         procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
         if self._work_dir is None:
             # the time limit of the first task includes this, because its directory may hang
@@ -395,6 +395,8 @@ class Worker:
                 exit_process(error.__context__ if isinstance(error, CannotRun) else error)
             if isinstance(error, CannotRun | ResultTooLarge):
                 return End(None, 0, cut(batch.mask(str(error))), final=True)
+            if isinstance(error, TryAgain):  # without a traceback, which would appear in the client's terminal
+                return End(None, (time.monotonic_ns() - started_ns) // 1_000, cut(batch.mask(str(error))))
             remedy = hints.add_note(error)
             if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
                 self._streams.write_error(traceback_of(error))

@@ -143,6 +143,7 @@ class WorkerProcess:
                 assignment.traceparents,
                 assignment.blob_dir,
                 assignment.reserve_bytes,
+                assignment.failures,
             )
         )
         data = worker.LENGTH.pack(len(body)) + body

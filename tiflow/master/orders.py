@@ -255,6 +255,7 @@ def assignment(
         start=placement.start,
         stop=placement.stop,
         attempt=placement.attempt,
+        failures=placement.failures,
         project=job.spec.project,
     )
     if placement.attempt == 1 and is_small(spec):

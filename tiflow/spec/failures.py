@@ -9,6 +9,10 @@ class CannotRun(Exception):
     """A task failed in a way that a retry cannot fix."""
 
 
+class TryAgain(BaseException):
+    """A call of a pool has raised an exception for which the user wants another attempt."""
+
+
 def cause_of(error: BaseException) -> BaseException:
     """Unwrap exception groups that contain only one exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:

@@ -20,8 +20,9 @@ from typing import Any, Protocol, TypeAlias
 import cloudpickle
 from msgspec import msgpack
 
+from tiflow.spec.failures import TryAgain, cause_of, describe
 from tiflow.spec.model import INLINE_BYTES_MAX
-from tiflow.spec.python import hints, json_copy, pickler, singletons, versions
+from tiflow.spec.python import hints, json_copy, pickler, running, singletons, versions
 from tiflow.spec.python.encoding import PICKLED, NoJson, Pickled, encode_plain
 from tiflow.spec.python.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.spec.python.reducers import MAIN_NAMES
@@ -36,6 +37,7 @@ PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
+_OWN_FRAMES = ("tiflow.spec.python.", "tiflow.client.task", "asyncio.runners", "asyncio.base_events")
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
 SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
@@ -192,7 +194,7 @@ def call(
     `mask` hides secrets in the text of an exception."""
     try:
         outcome: Outcome = [True, dumps(run(function, *args, **kwargs))]
-    except let_through:
+    except (let_through, TryAgain):
         raise
     except BaseException as error:  # noqa: BLE001  like concurrent.futures, it is raised in the client
         hints.add_note(error)
@@ -203,6 +205,19 @@ def call(
 def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) -> list[Any]:
     """Call a function for each tuple of arguments in a chunk of `map`."""
     return [run(function, *args) for args in chunk]
+
+
+def call_with_retries(function: Callable[..., Any], retry_on: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function. Before the last attempt, an exception in `retry_on` fails the attempt, so that the leader
+    starts another. In the last one it is the outcome of the call."""
+    try:
+        return run(function, *args, **kwargs)
+    except BaseException as error:
+        is_wanted = isinstance(error, retry_on) or isinstance(cause_of(error), retry_on)
+        may_retry = running.group is not None and running.group.retry.allows_retry(running.failures + 1)
+        if is_wanted and may_retry and not isinstance(error, SystemExit):
+            raise TryAgain(describe(error)) from None
+        raise
 
 
 def value_of(encoded: bytes) -> Any:
@@ -274,7 +289,7 @@ def _masked_failure(error: BaseException, mask: Callable[[str], str]) -> Outcome
 def _user_traceback(error: BaseException) -> Any:
     """Return the traceback without the leading frames of tiflow."""
     trace = error.__traceback__
-    while trace and trace.tb_frame.f_globals.get("__name__") in (__name__, run.__module__):
+    while trace and str(trace.tb_frame.f_globals.get("__name__")).startswith(_OWN_FRAMES):
         trace = trace.tb_next
     return trace
 

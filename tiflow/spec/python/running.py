@@ -12,6 +12,7 @@ _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values
 
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: that of the current task
+failures = 0  #: in a worker process: the earlier attempts of the current task that have failed
 #: in a worker process with `env`: its packages and their attachment, which the jobs of its tasks get, too
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 working_dir = ""  #: in a worker process with `working_dir`: its copy, which the jobs of its tasks get, too

@@ -1,0 +1,236 @@
+"""`tiflow.task`, `tiflow.cluster` and what is built on them."""
+
+import asyncio
+import inspect
+import os
+import pty
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from pathlib import Path
+
+import joblib
+import pytest
+
+import tiflow
+import tiflow.joblib
+from tests.cluster.harness import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.cluster.work.decorated import Counter, add, add_inside, fail, hang_then_fail
+from tiflow.client import connection
+
+LONG_S = 60 * SLOWDOWN
+sleep = tiflow.task(time.sleep)
+
+
+@pytest.fixture
+def connected(cluster: Cluster) -> Iterator[tiflow.Cluster]:
+    with tiflow.cluster(cluster.master_addrs) as connected:
+        yield connected
+
+
+def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_path: Path):
+    assert (add(1, more=2), add.__name__, list(inspect.signature(add).parameters)) == (3, "add", ["numbers", "more"])
+    assert inspect.iscoroutinefunction(fail)
+    with pytest.raises(ConnectionError):
+        asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
+    with pytest.raises(tiflow.FailedPrecondition, match=r"with tiflow\.cluster"):
+        add.submit(1)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"retires": 1}, "did you mean retries"),
+        ({"retries": -1}, "retries = -1: must be a whole number"),
+        ({"retry_on": OSError}, "add retries=3"),
+        ({"retries": 1, "retry_on": [OSError]}, "a tuple of them"),
+        ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
+        ({"timeout": 0}, "timeout = .*must be between"),
+    ],
+)
+def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: str):
+    with pytest.raises((TypeError, tiflow.InvalidArgument), match=message):
+        add.options(**options)
+
+
+def test_futures_and_handles_pass_between_functions_with_different_options(connected: tiflow.Cluster):
+    firsts = add.map([1, 2], range(10, 12), more=tiflow.put(100))
+    last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
+
+    assert last.result(LONG_S) == 224
+    specs = [connected.client.get(future.job.id, spec=True).spec for future in (firsts[0], last)]
+    assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
+    assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
+    with pytest.raises(ValueError, match="shorter"):
+        add.map([1, 2], [1])
+
+
+def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Cluster):
+    def growing() -> Iterator[list[int]]:
+        numbers = []
+        for number in range(3):
+            numbers.append(number)
+            yield numbers
+
+    assert tiflow.gather(tiflow.task(len).map(growing()), LONG_S) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("errors", "runs", "raised"),
+    [
+        ([ConnectionResetError(), ExceptionGroup("", [ConnectionError()])], 3, None),
+        ([ConnectionError(), None, ConnectionResetError("last")], 3, ConnectionResetError),
+        ([ConnectionError(), ConnectionError(), None], 3, tiflow.TaskFailed),
+        ([KeyError()], 1, KeyError),
+    ],
+)
+def test_chosen_exceptions_and_crashes_share_the_retries(connected, tmp_path: Path, errors, runs: int, raised):
+    error = fail.submit(log := tmp_path / "log", errors).exception(LONG_S)
+
+    assert (error and type(error), log.stat().st_size) == (raised, runs)
+
+
+def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1)
+    with tiflow.cluster(cluster.master_addrs):
+        future = hang_then_fail.submit(log := tmp_path / "log")
+        eventually(log.exists)
+        cluster.kill(cluster.executors[0])
+        cluster.restart(cluster.executors[0])
+
+        assert future.result(LONG_S) == 3
+
+
+def test_futures_can_be_awaited(connected: tiflow.Cluster):
+    async def main() -> None:
+        assert await asyncio.gather(*add.map([1, 2])) == [1, 2]
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await tiflow.task(next).submit(iter(()))
+        slow = sleep.submit(600)
+        waiting = add.submit(slow)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await waiting
+        assert waiting.cancelled()
+
+    asyncio.run(main())
+    connected.close(cancel=True)
+
+
+def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluster: Cluster):
+    with suppress(ZeroDivisionError), tiflow.cluster(cluster.master_addrs):
+        slow = sleep.submit(600)
+        tiflow.gather([slow, tiflow.task(divmod).submit(1, 0)], LONG_S)
+    with tiflow.cluster(cluster.master_addrs):
+        last = add.options(priority=1).submit(add.submit(1), 1)
+
+    with pytest.raises(CancelledError):
+        slow.result(0)
+    assert last.result(0) == 2
+
+
+def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(connection, "POOLS_MAX", 1)
+    futures = [add.options(priority=number).submit(number) for number in range(3)]
+    assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
+    eventually(lambda: sum(not job.ended for job in connected.client.list()) == 1)
+
+    slow = sleep.submit(600)
+    connected.client.cancel(slow.job.id)
+    assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
+    eventually(lambda: slow.job._over)
+    assert sleep.submit(0).result(LONG_S) is None
+
+
+def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
+    with tiflow.workers(Counter, tiflow.put(10), count=2) as counters:
+        results = tiflow.gather(counters.next.map(range(40)), LONG_S)
+        with pytest.raises(AttributeError, match="Counter has no method 'nxet'"):
+            counters.nxet  # noqa: B018
+
+    pids = {pid for pid, _ in results}
+    assert len(pids) < 20
+    for pid in pids:
+        counts = sorted(count for one, count in results if one == pid)
+        assert counts == list(range(11, 11 + len(counts)))
+
+
+def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
+    with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
+        with pytest.raises(ZeroDivisionError):
+            parallel(joblib.delayed(divmod)(1, n) for n in range(3))
+        assert parallel(joblib.delayed(pow)(n, 2) for n in range(200)) == [n * n for n in range(200)]
+        assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
+
+
+def test_progress_is_shown_in_a_terminal(cluster: Cluster, tmp_path: Path):
+    gate = tmp_path / "gate"
+    script = f"""
+import os, time, tiflow
+@tiflow.task
+def invert(n):
+    while n and not os.path.exists({str(gate)!r}):
+        time.sleep(0.01)
+    return 1 / n
+with tiflow.cluster({cluster.master_addrs!r}):
+    list(tiflow.as_completed(invert.map([0, 1]), progress=True))
+"""
+    ours, theirs = pty.openpty()
+    with subprocess.Popen([sys.executable, "-c", script], stderr=theirs) as process, open(ours, "rb", 0) as screen:
+        os.close(theirs)
+        try:
+            shown = b""
+            while b"1 of 2 calls, 1 failed" not in shown:
+                shown += screen.read(1_000)
+        finally:
+            gate.touch()
+        assert process.wait(LONG_S) == 0
+
+
+# ---- the local cluster
+
+
+def python(directory: Path, script: str, **variables: str) -> subprocess.Popen[str]:
+    own = {name: value for name, value in os.environ.items() if not name.startswith("TIFLOW_")}
+    return subprocess.Popen(
+        [sys.executable, "-c", script],
+        cwd=directory,
+        env=own | {"TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory / "config"), **variables},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_local_cluster_leaves_nothing_behind(tmp_path: Path, is_killed: bool):
+    script = """
+import sys, tiflow, tiflow.client.connection
+tiflow.client.connection._is_running = lambda: False  # a developer may run `tiflow dev`
+cluster = tiflow.cluster()
+print(cluster.is_local, cluster.client.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
+sys.stdin.read()
+"""
+    with python(tmp_path, script) as process:
+        is_local, pid, result = process.stdout.readline().split()
+        assert (is_local, result, len(list(tmp_path.glob("tiflow-dev-*")))) == ("True", "1", 1)
+        if is_killed:
+            process.kill()
+
+    if is_killed:
+        eventually(lambda: not list(tmp_path.glob("tiflow-dev-*")), within_s=60)
+    assert (list(tmp_path.glob("tiflow-dev-*")), Path("/proc", pid).exists()) == ([], False)
+
+
+def test_a_configured_cluster_that_is_down_is_not_replaced_by_a_local_one(tmp_path: Path):
+    script = "import tiflow; print(tiflow.cluster().is_local)"
+    with python(tmp_path, script, TIFLOW_MASTER_ADDRS="127.0.0.1:1") as process:
+        assert process.stdout.read() == "False\n"
+
+
+def test_the_example_is_that_of_the_readme():
+    code = (REPOSITORY / "examples/tasks.py").read_text().partition("\n\n")[2]
+    assert code in (REPOSITORY / "README.md").read_text()

@@ -1,0 +1,177 @@
+"""`tiflow.cluster`: the cluster on which the functions of `tiflow.task` run."""
+
+import atexit
+import os
+import socket
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from types import TracebackType
+from typing import Any, Self, TypeVar, Unpack
+
+from tiflow.client.client import Client
+from tiflow.client.contexts import Context, read_config
+from tiflow.client.handles import Handle
+from tiflow.client.local_cluster import local_cluster
+from tiflow.client.options import PoolOptions
+from tiflow.client.pool import PoolExecutor
+from tiflow.client.pool_job import BrokenPool, PoolJob
+from tiflow.client.pool_output import name_of
+from tiflow.client.submission import check_imported
+from tiflow.client.target import CREDENTIAL_VARIABLES, choose
+from tiflow.client.task import Arguments
+from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.values import parse_address
+
+T = TypeVar("T")
+
+POOLS_MAX = 64  #: that accept calls; each is a job, and has two threads here
+CONNECT_S = 1.0
+#: with one of these, the user means a certain cluster, and a local one would hide that it is down
+_VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT", *CREDENTIAL_VARIABLES)
+
+_open: list["Cluster"] = []  #: the last is the current one, in all threads
+
+
+class Cluster:
+    """A connection to a cluster, as `tiflow.cluster` returns it. Thread-safe."""
+
+    def __init__(self, client: Client, resources: ExitStack, *, is_local: bool) -> None:
+        self.client = client  #: for everything else, such as jobs and schedules
+        self.is_local = is_local  #: whether the cluster was started for this process, and stops with `close`
+        self._resources = resources
+        self._lock = threading.RLock()
+        self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
+        self._jobs: weakref.WeakSet[PoolJob] = weakref.WeakSet()  #: also those of earlier pools that still have calls
+        self._is_closed = False
+
+    def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Arguments) -> list[Any]:
+        """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
+        options = {"labels": {"function": name_of(function)[:60]}, **options}
+        key = repr(sorted(options.items()))
+        with self._lock:
+            if (pool := self._pools.pop(key, None)) is not None:
+                self._pools[key] = pool
+                with suppress(BrokenPool):  # its calls have failed; later ones get a new job
+                    return pool._job.submit(function, arguments)
+            self._pools[key] = pool = self.executor(**options)
+            if len(self._pools) > POOLS_MAX:
+                self._pools.pop(next(iter(self._pools))).shutdown(wait=False)
+            return pool._job.submit(function, arguments)
+
+    def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
+        """Return a new pool, as `Client.executor` does, that ends with this connection."""
+        with self._lock:
+            if self._is_closed:
+                raise FailedPrecondition("the connection to the cluster is closed; call tiflow.cluster() again")
+            pool = self.client.executor(**options)
+            self._jobs.add(pool._job)
+            return pool
+
+    def close(self, *, cancel: bool = False) -> None:
+        """Wait for all calls, or with `cancel` stop them, and disconnect. Results stay readable."""
+        with self._lock:
+            self._is_closed, jobs = True, list(self._jobs)
+            self._pools.clear()
+        with suppress(ValueError):
+            _open.remove(self)
+        with self._resources, ExitStack() as aborts:
+            for job in jobs:
+                aborts.callback(job.abort)  # also after Ctrl-C while waiting
+                job.close()
+            for job in () if cancel else jobs:
+                job.join()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Close the connection. After an exception, calls that have not ended are stopped."""
+        self.close(cancel=error is not None and not (isinstance(error, SystemExit) and not error.code))
+
+    def __repr__(self) -> str:
+        addresses = ",".join(self.client._arguments[0])
+        return f"<tiflow.Cluster {addresses}{', local' * self.is_local}{', closed' * self._is_closed}>"
+
+
+def cluster(
+    master_addrs: str | Sequence[str] | None = None, *, context: str | None = None, local: bool | None = None
+) -> Cluster:
+    """Connect to a cluster, on which the functions of `tiflow.task` run from now on, in all threads.
+
+    Without arguments this is the cluster of TIFLOW_MASTER_ADDRS or of the context, or that of `tiflow dev`. If there
+    is none of these, one is started on this machine, and stops with this process. The connection lasts until the end
+    of the `with` block, or without one until the end of the program.
+
+    Example::
+
+        with tiflow.cluster():
+            print(square.submit(7).result())
+
+    Args:
+        master_addrs: As for `Client`.
+        context: As for `Client`.
+        local: True: always start a cluster on this machine. False: never.
+
+    Raises:
+        InvalidArgument: An address or the context is invalid.
+        FailedPrecondition: The local cluster did not start.
+    """
+    check_imported()
+    is_named = master_addrs is not None or context is not None
+    if local and is_named:
+        raise InvalidArgument("local = True: starts a new cluster, so leave out master_addrs and context")
+    is_local = not (is_named or _is_configured() or _is_running()) if local is None else local
+    with ExitStack() as stack:
+        if is_local:
+            master_addrs = stack.enter_context(local_cluster())
+            if local is None:
+                print(
+                    f"tiflow: no cluster is configured; started one on this machine, {master_addrs}", file=sys.stderr
+                )
+        client = stack.enter_context(Client(master_addrs, context=context))
+        _open.append(made := Cluster(client, stack.pop_all(), is_local=is_local))
+    return made
+
+
+def current() -> Cluster:
+    """Raises FailedPrecondition."""
+    try:
+        return _open[-1]
+    except IndexError:
+        check_imported()
+        raise FailedPrecondition(
+            "this process is not connected to a cluster; put the call into `with tiflow.cluster():`, or call "
+            "tiflow.cluster() once before it"
+        ) from None
+
+
+def put(value: T, *, project: str = "") -> Handle[T]:
+    """Store a value in the current cluster, as `Client.put` does."""
+    return current().client.put(value, project=project)
+
+
+def _is_configured() -> bool:
+    return any(name in os.environ for name in _VARIABLES) or bool(read_config().current_context)
+
+
+def _is_running() -> bool:
+    """Whether something listens at the addresses that clients use by default."""
+    for address in choose(Context(()))[1].master_addrs:
+        with suppress(OSError), socket.create_connection(parse_address(address, "master_addrs"), CONNECT_S):
+            return True
+    return False
+
+
+def _close_at_exit() -> None:
+    has_failed = hasattr(sys, "last_type") and not hasattr(sys, "ps1")  # an exception has ended the script
+    while _open:
+        _open[-1].close(cancel=has_failed)
+
+
+atexit.register(_close_at_exit)
+os.register_at_fork(after_in_child=_open.clear)

@@ -1,0 +1,59 @@
+"""Waits for many futures, with a progress bar."""
+
+import sys
+from collections.abc import Generator, Iterable
+from concurrent import futures as standard
+from concurrent.futures import Future
+from contextlib import closing
+from typing import TypeVar
+
+from tiflow.client.progress_bar import ProgressBar
+
+T = TypeVar("T")
+
+
+def as_completed(
+    futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False
+) -> Generator[Future[T], None, None]:
+    """Yield each future once, when it is done, like `concurrent.futures.as_completed`.
+
+    Args:
+        futures: The futures.
+        timeout: Time limit in seconds for all of them, after which TimeoutError is raised.
+        progress: Show a progress bar on stderr, if that is a terminal.
+    """
+    waiting = set(_checked(futures))
+    total, failed, ended = len(waiting), 0, standard.as_completed(waiting, timeout)
+    del waiting  # so that each result is freed when the caller is done with it
+    if not (progress and sys.stderr is not None and sys.stderr.isatty()):
+        yield from ended
+        return
+    with ProgressBar() as bar:
+        bar.show(0, total, f"0 of {total} calls")
+        for count, future in enumerate(ended, 1):
+            failed += future.cancelled() or future.exception() is not None
+            bar.show(count, total, f"{count} of {total} calls" + f", {failed} failed" * bool(failed))
+            with bar.hidden():  # the caller may print
+                yield future
+
+
+def gather(futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False) -> list[T]:
+    """Return the results of the futures, in order. As soon as one has failed, its exception is raised.
+
+    The arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
+    """
+    ordered = _checked(futures)
+    with closing(as_completed(ordered, timeout, progress=progress)) as ended:
+        for future in ended:
+            future.result()
+    return [future.result() for future in ordered]
+
+
+def _checked(futures: Iterable[Future[T]]) -> list[Future[T]]:
+    if isinstance(futures, Future):
+        raise TypeError("expected a list of futures, got one future; use future.result()")
+    found = list(futures)
+    for one in found:
+        if not isinstance(one, Future):
+            raise TypeError(f"expected futures, got {one!r:.80}; get them from `submit` or `map` of a task")
+    return found
