@@ -61,7 +61,7 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
     last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
 
     assert last.result(LONG_S) == 224
-    specs = [connected.client.get(future.job.id, spec=True).spec for future in (firsts[0], last)]
+    specs = [connected.client.spec(future.job.id) for future in (firsts[0], last)]
     assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):
