@@ -13,14 +13,23 @@ Further arguments of `parallel_config` are `PoolOptions`.
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin
 
-from tiflow.client.connection import current
+from tiflow.client.connection import Cluster, current
 from tiflow.client.pool import PoolExecutor
 from tiflow.client.submission import usable_slots
+
+
+@dataclass
+class _Run:
+    cluster: Cluster
+    options: dict[str, Any]
+    pool: PoolExecutor | None = None  #: once there is a call
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -34,7 +43,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     ) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = options
-        self._pool: PoolExecutor | None = None  #: of the current `Parallel`, once it has a call
+        #: by `Parallel`; all of those in one `parallel_config` share this object
+        self._runs: WeakKeyDictionary[Any, _Run] = WeakKeyDictionary()
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Negative numbers count from the slots of the cluster, but give 2 or more: with 1, joblib runs all here."""
@@ -45,27 +55,33 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return max(2, usable_slots(current().client._masters, ()) + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
-        self.parallel, self._cluster, self._count = parallel, current(), self.effective_n_jobs(n_jobs)
-        return self._count
+        self.parallel, count = parallel, self.effective_n_jobs(n_jobs)
+        self._runs[parallel] = _Run(current(), {"max_workers": count, **self._options})
+        return count
 
-    def submit(self, func: Callable[[], Any], callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:
-        if self._pool is None:
-            self._pool = self._cluster.executor(**{"max_workers": self._count, **self._options})
-        future = self._pool.submit(func)
-        if callback is not None:
-            future.add_done_callback(callback)
+    def submit(self, func: Callable[[], Any], callback: Any) -> Future[Any]:
+        run = self._runs[callback.parallel]
+        try:
+            run.pool = run.pool or run.cluster.executor(**run.options)
+            future = run.pool.submit(func)
+        except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait for ever
+            (future := Future()).set_exception(error)
+        future.add_done_callback(callback)
         return future
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        pool, self._pool = self._pool, None
-        if pool is not None:
-            pool._job.abort()
+        for parallel, run in list(self._runs.items()):
+            if run.pool is not None and getattr(parallel, "_aborting", True):
+                pool, run.pool = run.pool, None
+                pool._job.abort()
 
     def terminate(self) -> None:
-        self._pool = None  # it ends after its last call
+        for parallel, run in list(self._runs.items()):
+            if not getattr(parallel, "_running", False):
+                run.pool = None  # it ends after its last call
         self.reset_batch_stats()
 
 

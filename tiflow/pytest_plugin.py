@@ -25,6 +25,6 @@ def tiflow_cluster(_tiflow_master_addrs: str, monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setenv("TIFLOW_MASTER_ADDRS", _tiflow_master_addrs)
     monkeypatch.delenv("TIFLOW_CONTEXT", raising=False)
-    connection = cluster()
+    connection = cluster(_tiflow_master_addrs)
     yield connection
     connection.close(cancel=True)

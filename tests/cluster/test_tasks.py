@@ -6,6 +6,7 @@ import os
 import pty
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
@@ -107,6 +108,7 @@ def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: 
 def test_futures_can_be_awaited(connected: tiflow.Cluster):
     async def main() -> None:
         assert await asyncio.gather(*add.map([1, 2])) == [1, 2]
+        assert [len(part) for part in await asyncio.wait(sleep.map([0.1]), timeout=LONG_S)] == [1, 0]
         with pytest.raises(RuntimeError, match="StopIteration"):
             await tiflow.task(next).submit(iter(()))
         slow = sleep.submit(600)
@@ -130,6 +132,64 @@ def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluste
     with pytest.raises(CancelledError):
         slow.result(0)
     assert last.result(0) == 2
+
+
+def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Cluster):
+    later = []
+    sleep.submit(0.2).add_done_callback(lambda _: later.append(sleep.submit(0)))
+    connected.close()
+
+    assert later[0].result(0) is None
+
+
+def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connected: tiflow.Cluster):
+    large = tiflow.task(lambda _: bytes(5 << 20)).submit(sleep.submit(0.2))
+    assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
+    connected.close(cancel=True)
+
+    assert large.outcome is None
+    assert len(large.result(0)) == 5 << 20
+
+
+def test_calls_start_in_the_current_directory(connected, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    where = tiflow.task(os.getcwd)
+    where.submit().result(LONG_S)
+    monkeypatch.chdir(tmp_path)
+
+    assert where.submit().result(LONG_S) == str(tmp_path)
+
+
+def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connected: tiflow.Cluster):
+    others = []
+    thread = threading.Thread(target=lambda: others.append(tiflow.cluster()))
+    thread.start()
+    thread.join()
+    future = sleep.submit(0.2)
+    assert repr(others[0]) == repr(connected)
+    others[0].close(cancel=True)
+
+    assert future.result(LONG_S) is None
+
+
+def test_a_connection_ends_with_its_process_and_no_other(cluster: Cluster, tmp_path: Path):
+    script = """
+import multiprocessing, os, pathlib, sys, time, tiflow
+@tiflow.task
+def touch():
+    time.sleep(0.2)
+    pathlib.Path("touched").touch()
+child = multiprocessing.get_context("fork").Process(target=lambda: (tiflow.cluster(), touch.submit()))
+child.start(), child.join()
+with tiflow.cluster():
+    tiflow.task(abs).submit(1).result()
+    if not os.fork():
+        sys.exit()
+    os.wait()
+"""
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True, timeout=LONG_S)
+
+    assert (tmp_path / "touched").exists()
 
 
 def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, monkeypatch: pytest.MonkeyPatch):
@@ -164,6 +224,22 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
         assert parallel(joblib.delayed(pow)(n, 2) for n in range(200)) == [n * n for n in range(200)]
         assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
+
+
+def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Cluster):
+    def begin(count: int) -> Iterator[None]:
+        return joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(count))
+
+    with joblib.parallel_config(backend="tiflow"):
+        results = begin(6)
+        with pytest.raises(ZeroDivisionError):
+            joblib.Parallel(2)([joblib.delayed(divmod)(1, 0)])
+        assert list(results) == [None] * 6
+        results = begin(1_000)
+    connected.close()
+
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        list(results)
 
 
 def test_progress_is_shown_in_a_terminal(cluster: Cluster, tmp_path: Path):

@@ -24,15 +24,18 @@ def main(readme: str, version: str) -> None:
     assert shell("tiflow --version").strip() == version
     for name, content in re.findall(r"Save this as `(.+?)`:\n\n```\w+\n(.*?)```", readme, re.DOTALL):
         Path(name).write_text(content)
-    section = readme.partition("## Run something")[2].partition("\n## ")[0]
-    commands = re.findall(r"^(?:python|tiflow) .*", section, re.MULTILINE)
+    section = readme.partition("## Run a cluster")[2].partition("\n## ")[0]
+    commands = re.findall(r"^tiflow (?!dev).*", section, re.MULTILINE)
+    Path("tasks.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
+    total = str(sum(x * x for x in range(100)))
+    assert shell("python tasks.py").strip() == total  # it starts a cluster
 
     with subprocess.Popen(["tiflow", "dev"], stdout=subprocess.PIPE, text=True) as cluster:
         try:
             assert cluster.stdout is not None
             assert any("The cluster is ready" in line for line in cluster.stdout), "`tiflow dev` has ended"
-            squares, sizes, jobs, status = map(shell, commands)
-            assert squares.strip() == str([x * x for x in range(10)]), squares
+            assert shell("python tasks.py 2>&1").strip() == total  # it finds this one
+            sizes, jobs, status = map(shell, commands)
             assert re.search(r"\d[KMG]\s+/usr/lib/python3", sizes), sizes
             assert "Finished" in jobs, jobs
             assert "2 alive" in status, status

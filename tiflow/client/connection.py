@@ -1,6 +1,7 @@
 """`tiflow.cluster`: the cluster on which the functions of `tiflow.task` run."""
 
 import atexit
+import multiprocessing.util
 import os
 import socket
 import sys
@@ -8,6 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
@@ -17,12 +19,13 @@ from tiflow.client.handles import Handle
 from tiflow.client.local_cluster import local_cluster
 from tiflow.client.options import PoolOptions
 from tiflow.client.pool import PoolExecutor
-from tiflow.client.pool_job import BrokenPool, PoolJob
+from tiflow.client.pool_job import THREAD_NAME, BrokenPool, PoolJob
 from tiflow.client.pool_output import name_of
-from tiflow.client.submission import check_imported
+from tiflow.client.submission import check_imported, current_directory
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
 from tiflow.client.task import Arguments
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.rpc.own_task import own_task
 from tiflow.values import parse_address
 
 T = TypeVar("T")
@@ -32,7 +35,8 @@ CONNECT_S = 1.0
 #: with one of these, the user means a certain cluster, and a local one would hide that it is down
 _VARIABLES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT", *CREDENTIAL_VARIABLES)
 
-_open: list["Cluster"] = []  #: the last is the current one, in all threads
+_open: list["Cluster"] = []  #: of this process, oldest first
+_own: ContextVar[tuple["Cluster", ...]] = ContextVar("clusters", default=())  #: opened by this thread or coroutine
 
 
 class Cluster:
@@ -45,12 +49,14 @@ class Cluster:
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
         self._jobs: weakref.WeakSet[PoolJob] = weakref.WeakSet()  #: also those of earlier pools that still have calls
-        self._is_closed = False
+        self._is_closing = self._is_closed = False
+        self._pid, self._task = os.getpid(), own_task()
+        self._is_of_main_thread = threading.current_thread() is threading.main_thread()
 
     def _send(self, function: Callable[..., Any], options: Mapping[str, Any], arguments: Arguments) -> list[Any]:
         """Submit calls to the pool for this function and these `PoolOptions`, and return their futures."""
         options = {"labels": {"function": name_of(function)[:60]}, **options}
-        key = repr(sorted(options.items()))
+        key = repr((sorted(options.items()), current_directory(), sys.path))  # a pool keeps these two as they were
         with self._lock:
             if (pool := self._pools.pop(key, None)) is not None:
                 self._pools[key] = pool
@@ -64,7 +70,8 @@ class Cluster:
     def executor(self, **options: Unpack[PoolOptions]) -> PoolExecutor:
         """Return a new pool, as `Client.executor` does, that ends with this connection."""
         with self._lock:
-            if self._is_closed:
+            is_callback = threading.current_thread().name.startswith(THREAD_NAME)
+            if self._is_closed or (self._is_closing and not is_callback):
                 raise FailedPrecondition("the connection to the cluster is closed; call tiflow.cluster() again")
             pool = self.client.executor(**options)
             self._jobs.add(pool._job)
@@ -72,17 +79,42 @@ class Cluster:
 
     def close(self, *, cancel: bool = False) -> None:
         """Wait for all calls, or with `cancel` stop them, and disconnect. Results stay readable."""
+        if os.getpid() != self._pid:  # a forked child, in which gRPC would hang
+            return
+        with self._resources:
+            try:
+                if not cancel:
+                    self._wait()
+            finally:
+                jobs = self._abort()
+            for job in jobs:
+                job.fetch_left()
+
+    def _wait(self) -> None:
+        """Wait for all calls, also for those that their callbacks submit."""
+        joined: set[PoolJob] = set()
+        while True:
+            with self._lock:
+                self._is_closing = True
+                self._pools.clear()
+                if not (jobs := set(self._jobs) - joined):
+                    return
+            for job in jobs:
+                job.close()
+            for job in jobs:
+                job.join()
+            joined |= jobs
+
+    def _abort(self) -> list[PoolJob]:
+        """Stop the calls that have not ended, and return the jobs that had some."""
         with self._lock:
-            self._is_closed, jobs = True, list(self._jobs)
+            self._is_closed, jobs = True, [job for job in self._jobs if not job._over]
             self._pools.clear()
         with suppress(ValueError):
             _open.remove(self)
-        with self._resources, ExitStack() as aborts:
-            for job in jobs:
-                aborts.callback(job.abort)  # also after Ctrl-C while waiting
-                job.close()
-            for job in () if cancel else jobs:
-                job.join()
+        for job in jobs:
+            job.abort()
+        return jobs
 
     def __enter__(self) -> Self:
         return self
@@ -91,21 +123,28 @@ class Cluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Close the connection. After an exception, calls that have not ended are stopped."""
-        self.close(cancel=error is not None and not (isinstance(error, SystemExit) and not error.code))
+        if isinstance(error, KeyboardInterrupt) and os.getpid() == self._pid:
+            self._abort()  # so that `close` fetches no results
+        self.close(cancel=is_failure(error))
 
     def __repr__(self) -> str:
         addresses = ",".join(self.client._arguments[0])
         return f"<tiflow.Cluster {addresses}{', local' * self.is_local}{', closed' * self._is_closed}>"
 
 
+def is_failure(error: BaseException | None) -> bool:
+    """Whether a `with` block that ends with this should stop its calls."""
+    return error is not None and not (isinstance(error, SystemExit) and not error.code)
+
+
 def cluster(
     master_addrs: str | Sequence[str] | None = None, *, context: str | None = None, local: bool | None = None
 ) -> Cluster:
-    """Connect to a cluster, on which the functions of `tiflow.task` run from now on, in all threads.
+    """Connect to a cluster, on which the functions of `tiflow.task` run from now on.
 
-    Without arguments this is the cluster of TIFLOW_MASTER_ADDRS or of the context, or that of `tiflow dev`. If there
-    is none of these, one is started on this machine, and stops with this process. The connection lasts until the end
-    of the `with` block, or without one until the end of the program.
+    Without arguments this is the cluster of the current connection, of TIFLOW_MASTER_ADDRS, of the context, or of
+    `tiflow dev`. If there is none of these, one is started on this machine, and stops with this process. The
+    connection lasts until the end of the `with` block, or without one until the end of the program.
 
     Example::
 
@@ -125,6 +164,10 @@ def cluster(
     is_named = master_addrs is not None or context is not None
     if local and is_named:
         raise InvalidArgument("local = True: starts a new cluster, so leave out master_addrs and context")
+    for left in [one for one in _open if one._task != own_task()]:  # by earlier tasks of this worker process
+        left.close(cancel=True)
+    if not (local or is_named) and (outer := _inherited()):
+        master_addrs, context, is_named = outer.client._arguments[0], outer.client.context or None, True
     is_local = not (is_named or _is_configured() or _is_running()) if local is None else local
     with ExitStack() as stack:
         if is_local:
@@ -135,13 +178,22 @@ def cluster(
                 )
         client = stack.enter_context(Client(master_addrs, context=context))
         _open.append(made := Cluster(client, stack.pop_all(), is_local=is_local))
+    _own.set((*filter(_open.__contains__, _own.get()), made))
+    if multiprocessing.parent_process():  # which may end without `atexit`
+        multiprocessing.util.Finalize(None, made.close, exitpriority=10)
     return made
+
+
+def _inherited() -> Cluster | None:
+    """Return the newest open connection of this thread or coroutine, or else of the main thread."""
+    found = [one for one in _own.get() if one in _open] or [one for one in _open if one._is_of_main_thread]
+    return found[-1] if found else None
 
 
 def current() -> Cluster:
     """Raises FailedPrecondition."""
     try:
-        return _open[-1]
+        return _inherited() or _open[-1]
     except IndexError:
         check_imported()
         raise FailedPrecondition(

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from tiflow.client.fetch import WAIT_S_MAX, Kept
@@ -55,14 +56,10 @@ class PoolFuture(InputFuture):
         """`asyncio.wrap_future` would hang if the call raises StopIteration."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
-        def wake(_: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(ended.set)
-
         try:
             if self.done() and self.outcome is not None:
                 await asyncio.to_thread(self.fetch_left)
-            self.add_done_callback(wake)
+            self.add_done_callback(partial(_call_in_loop, loop, lambda _: ended.set()))
             await ended.wait()
         except asyncio.CancelledError:
             self._cancel_unless_running()
@@ -71,6 +68,8 @@ class PoolFuture(InputFuture):
 
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
         """Callbacks such as that of asyncio expect a result unless there is an exception, so it is fetched first."""
+        if sys._getframe(1).f_globals.get("__name__") == "asyncio.tasks":  # `wait` takes this for one of its futures
+            fn = partial(_call_in_loop, asyncio.get_running_loop(), fn)
 
         def call(future: Future[Any]) -> None:
             assert isinstance(future, PoolFuture)
@@ -82,6 +81,10 @@ class PoolFuture(InputFuture):
             fn(future)
 
         super().add_done_callback(call)
+
+    def remove_done_callback(self, fn: object) -> int:
+        """For `asyncio.wait`, whose callback does no harm after it has returned."""
+        return 0
 
     def fetch_left(self) -> None:
         """Fetch the result if it was left in the cluster. Raises TiflowError, and the errors of unpickling."""
@@ -126,6 +129,11 @@ class PoolFuture(InputFuture):
         """Cancel the call, because its result will not be read."""
         if not self._cancel_unless_running() and self.kept is not None:
             self.stop()
+
+
+def _call_in_loop(loop: asyncio.AbstractEventLoop, fn: Callable[[Future[Any]], object], future: Future[Any]) -> None:
+    with suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(fn, future)
 
 
 class SentGroup:

@@ -71,6 +71,7 @@ FETCH_BYTES_MAX = 4 << 20  #: size of results that are fetched at the same time;
 LEFT_BYTES_MIN = 1 << 20  #: a larger result that is an argument of other calls is only fetched if it is read
 MAIN_S = 0.1
 RETRY_S = 0.1
+THREAD_NAME = "tiflow-pool-"  #: prefix of the threads that call the callbacks of futures
 ABORT_S_MAX = 1.0  #: time limit for canceling the job, and for the end of each thread
 CANCEL_S_MAX = 10.0  #: time that `Future.cancel` waits for the leader
 RERUN_PAUSE_S = 0.3  #: delay before a lost result is fetched again
@@ -156,7 +157,7 @@ class PoolJob:
         self._threads = [self._thread(self._send_until_over), self._thread(self._read_until_over)]
 
     def _thread(self, run: Callable[[], None]) -> threading.Thread:
-        thread = threading.Thread(target=run, name=f"tiflow-pool-{self.id}", daemon=True)
+        thread = threading.Thread(target=run, name=f"{THREAD_NAME}{self.id}", daemon=True)
         thread.start()
         return thread
 
@@ -637,9 +638,7 @@ class PoolJob:
                 if name in self._groups and index in self._groups[name].futures:  # otherwise it was canceled
                     self._fetch(kept, self._groups[name].futures[index])
             return
-        for future in list(self._left):  # those that the program still has must outlive the cluster
-            with suppress(Exception):  # `result` tries again, and raises it
-                future.fetch_left()
+        self.fetch_left()
         if self._output is not None:
             self._output.finish()
         self._delete_job = job.state == "Finished"  # keep others for debugging
@@ -650,6 +649,12 @@ class PoolJob:
         self._finish()
 
     # ---- large results
+
+    def fetch_left(self) -> None:
+        """Fetch the results that were left in the cluster. Those that the program still has must outlive it."""
+        for future in list(self._left):
+            with suppress(Exception):  # `result` tries again, and raises it
+                future.fetch_left()
 
     def _fetch(self, kept: Kept, future: PoolFuture) -> None:
         with self._lock:

@@ -90,7 +90,8 @@ class Task(Generic[P, T, R]):
 
     def options(self, **options: Unpack[CallOptions]) -> "Task[P, T, R]":
         """Return the same function with other options, as in ``fetch.options(priority=90).submit(url)``."""
-        return Task(self._function, self._options | options)
+        unused = {"retry_on": None} if options.get("retries", 0) is None else {}
+        return Task(self._function, self._options | unused | options)
 
     def _submit_all(self, arguments: Arguments) -> "list[Future[R]]":
         from tiflow.spec.python.calls import call_with_retries

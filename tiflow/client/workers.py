@@ -5,7 +5,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, NoReturn, Self, Unpack
 
-from tiflow.client.connection import current
+from tiflow.client.connection import current, is_failure
 from tiflow.client.pool import PoolExecutor
 from tiflow.client.task import Arguments, CallOptions, Task, pool_options
 from tiflow.errors import InvalidArgument
@@ -33,7 +33,7 @@ class Workers:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is None:
+        if not is_failure(error):
             self._pool.shutdown()
         else:
             self._pool._job.abort()

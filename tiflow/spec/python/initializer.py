@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 from tiflow.spec.python import reducers, script
 from tiflow.spec.python.pickler import BoundedPickler
+from tiflow.spec.python.running import run
 
 COMPARED_BYTES_MAX = 16 << 20  #: more than a call can bring, so the initializer has created what is larger
 
@@ -22,7 +23,7 @@ _object: Any = None  #: of `tiflow.workers`; a worker process serves only one jo
 
 def make_object(kind: Callable[..., object], args: tuple[Any, ...]) -> None:
     global _object
-    _object = kind(*args)
+    _object = run(kind, *args)
 
 
 def call_method(name: str, /, *args: Any, **kwargs: Any) -> Any:
