@@ -134,6 +134,29 @@ def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluste
     assert last.result(0) == 2
 
 
+def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+    number = tiflow.task(lambda text: int(text))
+    read = tiflow.gather([number.submit(None), number.submit("1")], LONG_S, return_exceptions=True)
+    assert [type(one) for one in read] == [TypeError, int]
+    tiflow.wait([passed_on := number.submit(None)])
+    assert isinstance(add.submit(passed_on).exception(LONG_S), TypeError)
+    number.map(["a", "1", "b"])
+    connected.close()
+
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("tiflow: 2 calls failed, and nothing has read the error; for example ValueError: invalid")
+
+
+def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+    pool = connected.executor(resources={"gpu": 1})
+    pool._job._renew_s = 0.1
+    pool.submit(abs, 1)
+    try:
+        eventually(lambda: "gpu=1" in capsys.readouterr().err)
+    finally:
+        connected.close(cancel=True)
+
+
 def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Cluster):
     later = []
     sleep.submit(0.2).add_done_callback(lambda _: later.append(sleep.submit(0)))
@@ -245,11 +268,12 @@ def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected:
 def test_progress_is_shown_in_a_terminal(cluster: Cluster, tmp_path: Path):
     gate = tmp_path / "gate"
     script = f"""
-import os, time, tiflow
+import os, sys, time, tiflow
 @tiflow.task
 def invert(n):
     while n and not os.path.exists({str(gate)!r}):
         time.sleep(0.01)
+    print("hello" * n, end="\\n" * n, file=sys.stderr)
     return 1 / n
 with tiflow.cluster({cluster.master_addrs!r}):
     list(tiflow.as_completed(invert.map([0, 1]), progress=True))
@@ -263,6 +287,9 @@ with tiflow.cluster({cluster.master_addrs!r}):
                 shown += screen.read(1_000)
         finally:
             gate.touch()
+        while b"hello" not in shown:
+            shown += screen.read(1_000)
+        assert b"\r\x1b[Kinvert[1] hello" in shown
         assert process.wait(LONG_S) == 0
 
 

@@ -24,6 +24,7 @@ from tiflow.client.pool_output import name_of
 from tiflow.client.submission import check_imported, current_directory
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
 from tiflow.client.task import Arguments
+from tiflow.client.unread import Unread
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.own_task import own_task
 from tiflow.values import parse_address
@@ -49,6 +50,7 @@ class Cluster:
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
         self._jobs: weakref.WeakSet[PoolJob] = weakref.WeakSet()  #: also those of earlier pools that still have calls
+        self._unread = Unread()
         self._is_closing = self._is_closed = False
         self._pid, self._task = os.getpid(), own_task()
         self._is_of_main_thread = threading.current_thread() is threading.main_thread()
@@ -74,6 +76,7 @@ class Cluster:
             if self._is_closed or (self._is_closing and not is_callback):
                 raise FailedPrecondition("the connection to the cluster is closed; call tiflow.cluster() again")
             pool = self.client.executor(**options)
+            pool._job.unread = self._unread
             self._jobs.add(pool._job)
             return pool
 
@@ -83,8 +86,10 @@ class Cluster:
             return
         with self._resources:
             try:
-                if not cancel:
+                if not (cancel or self._is_closed):
                     self._wait()
+                    for line in self._unread.lines():
+                        print(line, file=sys.stderr)
             finally:
                 jobs = self._abort()
             for job in jobs:

@@ -32,11 +32,34 @@ class PoolFuture(InputFuture):
         self.wanted = True  #: whether a large result is fetched at once, and not only after `want`
         self.kept: Kept | None = None  #: location of a large result that is not wanted yet
         self.occupies_worker = False  #: whether the call counts toward `max_workers`
+        self._counted: BaseException | None = None  #: its exception, while `job.unread` counts it
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        with self._condition:  # the calls that wait for an input get its exception
+            if (
+                exception is not None
+                and self._counted is None
+                and not (self.done() or self.is_input or isinstance(exception, CancelledError))
+            ):
+                self._counted = exception
+                self.job.unread.add(exception)
+        super().set_exception(exception)
+
+    def _read_exception(self) -> BaseException | None:
+        error = super().exception(0)
+        if error is not None:
+            with self._condition:
+                counted, self._counted = self._counted, None
+            if counted is not None:
+                self.job.unread.remove(counted)
+        return error
 
     def result(self, timeout: float | None = None) -> Any:
         self._wait(timeout)
         try:
-            if (error := super().exception(0)) is not None:  # Future ignores an exception whose truth value is false
+            if (
+                error := self._read_exception()
+            ) is not None:  # Future ignores an exception whose truth value is false
                 raise error
             if self.outcome is not None:
                 self.fetch_left()
@@ -46,7 +69,7 @@ class PoolFuture(InputFuture):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._wait(timeout)
-        return super().exception(0)
+        return self._read_exception()
 
     def __await__(self) -> Generator[Any, None, Any]:
         """Wait for the result in a coroutine. If that is canceled, so is the call, unless it is running."""

@@ -97,7 +97,7 @@ def _failure_of_input(call: PendingCall) -> BaseException | None:
     for future in (future for one in call.packed for future in one.waits_for() if future.done()):
         if future.cancelled():
             return CancelledError("a future among the arguments was canceled")
-        if (error := Future.exception(future)) is not None:
+        if (error := future.exception()) is not None:
             return error
     return None
 

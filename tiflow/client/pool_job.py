@@ -23,6 +23,7 @@ from tiflow.client.own_modules import OwnModules
 from tiflow.client.pool_future import PoolFuture, SentGroup, set_outcome
 from tiflow.client.pool_inputs import Inputs, PendingCall
 from tiflow.client.pool_output import ShownOutput, name_of
+from tiflow.client.unread import Unread
 from tiflow.client.uploads import Upload
 from tiflow.clock import SystemClock
 from tiflow.errors import (
@@ -106,6 +107,7 @@ class PoolJob:
             show_output: Print the output of the calls in this process.
             fast: Accept results before they are committed.
         """
+        self.unread = Unread()  #: a connection replaces it with its own before the first call
         self._fast = fast
         self._masters = masters
         assert isinstance(template.work, Call)
@@ -402,6 +404,16 @@ class PoolJob:
             self._sealed = True
         elif time.monotonic() >= self._renewed_s + self._renew_s:
             self._call(api.RenewClient(uid=self._uid))
+            self._show_why_calls_wait()
+
+    def _show_why_calls_wait(self) -> None:
+        """Nothing was sent for a while. If no call has started either, the user may wait for ever."""
+        with self._lock:
+            firsts = [next(iter(group.futures.values())) for group in self._groups.values() if group.futures]
+        if self._output is not None and firsts and not any(future.claimed for future in firsts):
+            with suppress(TiflowError):
+                reasons = self._masters.call(api.GetJob(id=self.id), timeout_s=ABORT_S_MAX).waiting
+                self._output.show_preparations(f"calls wait: {reason}" for reason in reasons[:1])
 
     def _has_work(self) -> bool:
         if self._over or self._to_cancel:

@@ -13,6 +13,7 @@ from functools import partial
 from itertools import accumulate, groupby
 from typing import Any
 
+from tiflow.client.progress_bar import hidden
 from tiflow.errors import TiflowError
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
@@ -72,7 +73,7 @@ class ShownOutput:
             key = line.partition(BUILDING)[0] if BUILDING in line else ""
             if key not in self._shown and len(self._shown) < PREPARATIONS_MAX:
                 self._shown.add(key)
-                with suppress(OSError, ValueError):
+                with suppress(OSError, ValueError), hidden():
                     print(f"tiflow: {escape(line)}", file=sys.stderr, flush=True)
 
     def close(self) -> None:
@@ -99,8 +100,9 @@ class ShownOutput:
             if self._closed:
                 return
             *lines, rest = (self._partial.pop(key, b"") + piece.data).split(b"\n")
-            for line in lines:
-                self._print(key, line)
+            with hidden():
+                for line in lines:
+                    self._print(key, line)
             if rest:
                 self._partial[key] = rest
 

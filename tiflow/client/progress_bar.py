@@ -20,17 +20,21 @@ class ProgressBar:
     def __init__(self) -> None:
         self._began_s, self._share, self._text, self._line = time.monotonic(), 0.0, "", ""
         self._messages: deque[str] = deque()
-        self._done, self._lock, self._is_hidden = threading.Event(), threading.Lock(), False
+        self._done, self._lock = threading.Event(), threading.Lock()
+        self._hiders = 0
         self._thread = threading.Thread(target=self._redraw, name="tiflow-progress", daemon=True)
 
     def __enter__(self) -> Self:
+        _shown.append(self)
         self._thread.start()
         return self
 
     def __exit__(self, *error: object) -> None:
         self._done.set()
         self._thread.join()
-        self._write("")
+        _shown.remove(self)
+        with self._lock:
+            self._write("")
 
     def show(self, done: int, total: int, text: str) -> None:
         self._share, self._text = min(1.0, done / total) if total else 0.0, text
@@ -39,23 +43,12 @@ class ProgressBar:
         """Print a line above the bar, where it is not cut."""
         self._messages.append(message)
 
-    @contextmanager
-    def hidden(self) -> Iterator[None]:
-        """Erase the bar for a while."""
-        with self._lock:
-            self._is_hidden = True
-            self._write("")
-        try:
-            yield
-        finally:
-            self._is_hidden = False
-
     def _redraw(self) -> None:
         while not self._done.wait(REDRAW_S):
             minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
             bar = ("█" * int(self._share * WIDTH)).ljust(WIDTH, "░")
             with self._lock:
-                if not self._is_hidden:
+                if not self._hiders:
                     self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
 
     def _write(self, line: str) -> None:
@@ -67,6 +60,24 @@ class ProgressBar:
                 self._line, columns = line, _columns()
                 sys.stderr.write(f"\r{line[: columns - 3]}\x1b[K")  # with room for the echo of Ctrl-C
             sys.stderr.flush()
+
+
+_shown: list[ProgressBar] = []
+
+
+@contextmanager
+def hidden() -> Iterator[None]:
+    """Erase the bars while something else is printed."""
+    for bar in (bars := list(_shown)):
+        with bar._lock:
+            bar._hiders += 1
+            bar._write("")
+    try:
+        yield
+    finally:
+        for bar in bars:
+            with bar._lock:
+                bar._hiders -= 1
 
 
 def _columns() -> int:

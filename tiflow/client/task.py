@@ -83,6 +83,8 @@ class Task(Generic[P, T, R]):
         """
         if not iterables:
             raise TypeError("map needs at least one iterable, as in fetch.map(urls)")
+        if any(isinstance(one, StandardFuture) for one in iterables):
+            raise TypeError("map needs the items now, not a future of them; write map(future.result())")
         if all(type(one) in (list, tuple, range) for one in iterables):
             return self._submit_all([(row, kwargs) for row in zip(*iterables, strict=True)])
         # an iterator may change its last item, or a global, to make the next one
@@ -174,8 +176,8 @@ def pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Translate `CallOptions` to `PoolOptions`. Raises TypeError and InvalidArgument."""
     known = CallOptions.__annotations__
     for name in options.keys() - known.keys():
-        near = difflib.get_close_matches(name, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"options are {', '.join(sorted(known))}"
+        near = difflib.get_close_matches(name, known, n=2)
+        hint = f"did you mean {' or '.join(sorted(near))}?" if near else f"options are {', '.join(sorted(known))}"
         raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
     given = {name: value for name, value in options.items() if value is not None}
     given["retry"] = _retry(given.pop("retries", None), given.pop("retry_on", None), given.pop("backoff", None))

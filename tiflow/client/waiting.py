@@ -5,9 +5,9 @@ from collections.abc import Generator, Iterable
 from concurrent import futures as standard
 from concurrent.futures import Future
 from contextlib import closing
-from typing import TypeVar
+from typing import Any, TypeVar, overload
 
-from tiflow.client.progress_bar import ProgressBar
+from tiflow.client.progress_bar import ProgressBar, hidden
 
 T = TypeVar("T")
 
@@ -31,22 +31,41 @@ def as_completed(
     with ProgressBar() as bar:
         bar.show(0, total, f"0 of {total} calls")
         for count, future in enumerate(ended, 1):
-            failed += future.cancelled() or future.exception() is not None
+            failed += future.cancelled() or Future.exception(future) is not None
             bar.show(count, total, f"{count} of {total} calls" + f", {failed} failed" * bool(failed))
-            with bar.hidden():  # the caller may print
+            with hidden():  # the caller may print
                 yield future
 
 
-def gather(futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False) -> list[T]:
-    """Return the results of the futures, in order. As soon as one has failed, its exception is raised.
+@overload
+def gather(futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False) -> list[T]: ...
+@overload
+def gather(
+    futures: Iterable[Future[T]], timeout: float | None = None, *, progress: bool = False, return_exceptions: bool
+) -> list[T | BaseException]: ...
+def gather(
+    futures: Iterable[Future[T]],
+    timeout: float | None = None,
+    *,
+    progress: bool = False,
+    return_exceptions: bool = False,
+) -> list[Any]:
+    """Return the results of the futures, in order. As soon as one has failed, its exception is raised, unless
+    `return_exceptions` puts it into the list.
 
-    The arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
+    The other arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
     """
     ordered = _checked(futures)
     with closing(as_completed(ordered, timeout, progress=progress)) as ended:
         for future in ended:
-            future.result()
-    return [future.result() for future in ordered]
+            if not return_exceptions:
+                future.result()
+    return [_outcome(future) for future in ordered]
+
+
+def _outcome(future: Future[T]) -> T | BaseException:
+    error = standard.CancelledError() if future.cancelled() else future.exception()
+    return future.result() if error is None else error
 
 
 def _checked(futures: Iterable[Future[T]]) -> list[Future[T]]:
