@@ -102,6 +102,8 @@ def kill_leader(cluster: Cluster) -> None:
     log(f"killed the container of the leader, {leader}")
     cluster.finished("leader", 60)
     cluster.docker("start", cluster.container(leader))
+    # commands run in this container, and need the CA and the token that the master saves when it starts
+    until("the master is healthy", lambda: cluster.health(leader) == "healthy")
 
 
 def pause_mysql(cluster: Cluster) -> None:
