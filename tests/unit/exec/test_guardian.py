@@ -41,6 +41,12 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
     assert received == [{"op": "exit", "token": "w1"}]
 
 
+@pytest.fixture(autouse=True)
+def safe_fork(monkeypatch):
+    """pytest has threads. If one waits for the GIL during `fork_for_exec`, the child hangs."""
+    monkeypatch.setattr(procs, "fork_for_exec", os.fork)
+
+
 @pytest.fixture
 def sandbox() -> Iterator[Sandbox]:
     with closing(Sandbox(Policy())) as off:
