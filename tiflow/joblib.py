@@ -64,7 +64,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         try:
             run.pool = run.pool or run.cluster.executor(**run.options)
             future = run.pool.submit(func)
-        except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait for ever
+        except Exception as error:  # noqa: BLE001  joblib calls this in callbacks, and would wait forever
             (future := Future()).set_exception(error)
         future.add_done_callback(callback)
         return future

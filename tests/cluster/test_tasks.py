@@ -39,6 +39,8 @@ def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_pa
         asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
     with pytest.raises(tiflow.FailedPrecondition, match=r"with tiflow\.cluster"):
         add.submit(1)
+    with pytest.raises(tiflow.InvalidArgument, match="local = 'no'"):
+        tiflow.cluster(local="no")
 
 
 @pytest.mark.parametrize(
@@ -67,6 +69,13 @@ def test_futures_and_handles_pass_between_functions_with_different_options(conne
     assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
     with pytest.raises(ValueError, match="shorter"):
         add.map([1, 2], [1])
+
+
+def test_a_map_that_fails_stops_its_calls(connected: tiflow.Cluster):
+    with pytest.raises(ValueError, match="shorter"):
+        tiflow.task(lambda seconds, _: time.sleep(seconds)).map(iter([600, 600]), [0])
+
+    eventually(lambda: not any(job._open_futures() for job in connected._jobs))
 
 
 def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Cluster):
@@ -203,8 +212,8 @@ def touch():
     pathlib.Path("touched").touch()
 child = multiprocessing.get_context("fork").Process(target=lambda: (tiflow.cluster(), touch.submit()))
 child.start(), child.join()
-with tiflow.cluster():
-    tiflow.task(abs).submit(1).result()
+with tiflow.cluster(), tiflow.Client() as client, client.executor() as pool:
+    pool.submit(abs, tiflow.task(abs).submit(1)).result()
     if not os.fork():
         sys.exit()
     os.wait()

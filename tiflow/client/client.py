@@ -145,6 +145,7 @@ class Client(JobMethods):
             context=name,
         )
         self._executors = ExecutorChannels(self._masters)
+        self._pid = os.getpid()
         self._has_same_python = False  #: whether executors with this version of Python were seen
         self._rng = random.SystemRandom()
         self._clock = SystemClock()
@@ -163,7 +164,9 @@ class Client(JobMethods):
         )
 
     def close(self) -> None:
-        """Close all connections, and release the values of `put`."""
+        """Close all connections, and release the values of `put`. Does nothing in a forked child."""
+        if os.getpid() != self._pid:  # gRPC would wait for threads that the child does not have
+            return
         if "_own_blobs" in vars(self):
             self._blobs.close()
         self._masters.close()

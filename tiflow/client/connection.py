@@ -17,7 +17,7 @@ from tiflow.client.client import Client
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.handles import Handle
 from tiflow.client.local_cluster import local_cluster
-from tiflow.client.options import PoolOptions
+from tiflow.client.options import PoolOptions, check_type
 from tiflow.client.pool import PoolExecutor
 from tiflow.client.pool_job import THREAD_NAME, BrokenPool, PoolJob
 from tiflow.client.pool_output import name_of
@@ -82,7 +82,7 @@ class Cluster:
 
     def close(self, *, cancel: bool = False) -> None:
         """Wait for all calls, or with `cancel` stop them, and disconnect. Results stay readable."""
-        if os.getpid() != self._pid:  # a forked child, in which gRPC would hang
+        if os.getpid() != self._pid:  # a forked child must not end the calls or the cluster of its parent
             return
         with self._resources:
             try:
@@ -166,6 +166,7 @@ def cluster(
         FailedPrecondition: The local cluster did not start.
     """
     check_imported()
+    check_type("local", local, bool | None)
     is_named = master_addrs is not None or context is not None
     if local and is_named:
         raise InvalidArgument("local = True: starts a new cluster, so leave out master_addrs and context")

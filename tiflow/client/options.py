@@ -4,7 +4,7 @@ import difflib
 import math
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Any, TypedDict, get_type_hints
 
@@ -115,13 +115,18 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
             raise TypeError(
                 "unexpected keyword argument 'outputs': a pool keeps no files; return them, or use run_python"
             )
-        if name not in hints:
-            near = difflib.get_close_matches(name, hints, n=1)
-            hint = f"; did you mean {near[0]}?" if near else f"; options are {', '.join(sorted(hints))}"
-            raise TypeError(f"unexpected keyword argument {name!r}{hint}")
+        check_name(name, hints)
         if value is not None and name not in _CHECKED_LATER:
             check_type(name, value, hints[name])
     return {name: value for name, value in options.items() if value is not None}
+
+
+def check_name(name: str, known: Collection[str]) -> None:
+    """Raise TypeError, with similar names, unless there is such an option."""
+    if name not in known:
+        near = " or ".join(difflib.get_close_matches(name, known, n=2))
+        hint = f"did you mean {near}?" if near else f"options are {', '.join(sorted(known))}"
+        raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
 
 
 _hints = cache(get_type_hints)
@@ -151,7 +156,14 @@ def check_type(name: str, value: object, hint: Any) -> None:
         raise InvalidArgument(f"{name} = {value!r:.80}: must be {expected}{example}")
 
 
-_KINDS = {"str": "a string", "int": "a whole number", "float": "a number", "array": "a list", "object": "a dict"}
+_KINDS = {
+    "bool": "True or False",
+    "str": "a string",
+    "int": "a whole number",
+    "float": "a number",
+    "array": "a list",
+    "object": "a dict",
+}
 
 
 def group_spec(name: str, work: Work, options: Mapping[str, Any], **fields: Any) -> GroupSpec:

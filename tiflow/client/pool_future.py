@@ -57,9 +57,8 @@ class PoolFuture(InputFuture):
     def result(self, timeout: float | None = None) -> Any:
         self._wait(timeout)
         try:
-            if (
-                error := self._read_exception()
-            ) is not None:  # Future ignores an exception whose truth value is false
+            error = self._read_exception()
+            if error is not None:  # Future ignores an exception whose truth value is false
                 raise error
             if self.outcome is not None:
                 self.fetch_left()

@@ -407,7 +407,7 @@ class PoolJob:
             self._show_why_calls_wait()
 
     def _show_why_calls_wait(self) -> None:
-        """Nothing was sent for a while. If no call has started either, the user may wait for ever."""
+        """Nothing was sent for a while. If no call has started either, the user may wait forever."""
         with self._lock:
             firsts = [next(iter(group.futures.values())) for group in self._groups.values() if group.futures]
         if self._output is not None and firsts and not any(future.claimed for future in firsts):

@@ -1,6 +1,5 @@
 """The decorator `tiflow.task`. Workers import this module with the user's, so it must not load the client."""
 
-import difflib
 import functools
 import inspect
 import os
@@ -8,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from concurrent.futures import Future as StandardFuture
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
+from tiflow.client.options import check_name
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, Limits, PlacementPolicy, RetryPolicy
 from tiflow.values import parse_duration_ms
@@ -80,6 +80,7 @@ class Task(Generic[P, T, R]):
         """Submit a call for each item of the iterables, and return the futures in order.
 
         Each call also gets `kwargs`. Raises ValueError if the iterables differ in length, and otherwise as `submit`.
+        After an error, also one of an iterator, the calls that were submitted are stopped; some may have run.
         """
         if not iterables:
             raise TypeError("map needs at least one iterable, as in fetch.map(urls)")
@@ -87,8 +88,15 @@ class Task(Generic[P, T, R]):
             raise TypeError("map needs the items now, not a future of them; write map(future.result())")
         if all(type(one) in (list, tuple, range) for one in iterables):
             return self._submit_all([(row, kwargs) for row in zip(*iterables, strict=True)])
-        # an iterator may change its last item, or a global, to make the next one
-        return [self.submit(*row, **kwargs) for row in zip(*iterables, strict=True)]
+        futures: list[Any] = []
+        try:
+            for row in zip(*iterables, strict=True):  # an iterator may change its last item to make the next one
+                futures.append(self.submit(*row, **kwargs))  # noqa: PERF401
+        except BaseException:
+            for future in futures:  # the caller does not get them
+                future.stop()
+            raise
+        return futures
 
     def options(self, **options: Unpack[CallOptions]) -> "Task[P, T, R]":
         """Return the same function with other options, as in ``fetch.options(priority=90).submit(url)``."""
@@ -174,11 +182,8 @@ def task(function: Callable[..., Any] | None = None, /, **options: Unpack[CallOp
 
 def pool_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Translate `CallOptions` to `PoolOptions`. Raises TypeError and InvalidArgument."""
-    known = CallOptions.__annotations__
-    for name in options.keys() - known.keys():
-        near = difflib.get_close_matches(name, known, n=2)
-        hint = f"did you mean {' or '.join(sorted(near))}?" if near else f"options are {', '.join(sorted(known))}"
-        raise TypeError(f"unexpected keyword argument {name!r}; {hint}")
+    for name in options:
+        check_name(name, CallOptions.__annotations__)
     given = {name: value for name, value in options.items() if value is not None}
     given["retry"] = _retry(given.pop("retries", None), given.pop("retry_on", None), given.pop("backoff", None))
     if "timeout" in given:

@@ -1,4 +1,4 @@
-"""Stands in for tiflow in the Python programs that a task with `env` starts. This directory is their PYTHONPATH."""
+"""Replaces tiflow in the Python programs that a task with `env` starts. This directory is their PYTHONPATH."""
 
 import os
 import sys
