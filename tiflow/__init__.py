@@ -48,6 +48,7 @@ __all__ = [
     "Explanation",
     "FailedPrecondition",
     "Finding",
+    "FollowUpInfo",
     "GroupProgress",
     "Handle",
     "HoldInfo",

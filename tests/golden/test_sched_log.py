@@ -116,6 +116,7 @@ from tiflow.spec.model import (
     Attachment,
     Blob,
     Call,
+    Cause,
     Command,
     Files,
     Framework,
@@ -204,15 +205,15 @@ def field_lines() -> list[str]:
     return sorted(lines)
 
 
-def all_fields(annotation: Any) -> set[tuple[type, str]]:
+def all_fields(annotation: Any, outer: tuple[type, ...] = ()) -> set[tuple[type, str]]:
     """Return (record, name of the field) for all records that a value may contain, and each record itself with ""."""
     found: set[tuple[type, str]] = set()
-    if isinstance(annotation, type) and issubclass(annotation, Record):
+    if isinstance(annotation, type) and issubclass(annotation, Record) and annotation not in outer:
         found.add((annotation, ""))
         for field in fields(annotation):
-            found |= {(annotation, field.name)} | all_fields(field.type)
+            found |= {(annotation, field.name)} | all_fields(field.type, (*outer, annotation))
     for part in get_args(annotation):
-        found |= all_fields(part)
+        found |= all_fields(part, outer)
     return found
 
 
@@ -315,6 +316,7 @@ class Recorder:
             self.run_step(step)
         self.use_archive()
         self.use_tokens()
+        self.use_follow_ups()
         self.propose(SetProject("large", data_bytes_max=1 << 40))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
@@ -590,6 +592,33 @@ class Recorder:
             GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
         )
         self.propose(SubmitJob(JobSpec("packaged", tuple(packaged)), "packaged", self.machine.state.now_ms))
+
+    def use_follow_ups(self) -> None:
+        """Two jobs fail in one command, and a schedule cannot start its run. A job without a project gets none."""
+        state, main = self.machine.state, GroupSpec("main", Command(("false",)), retry=RetryPolicy(1))
+        alarm = JobSpec(
+            "",
+            (
+                replace(
+                    main,
+                    cause=Cause("Failed", "cloned", "error", "tick", 1, 2, 3),
+                ),
+            ),
+        )
+        later = (replace(main, name=on, after=(After("main", on),)) for on in ("failure", "always"))
+        spec = JobSpec("", (main,), on_failure=alarm, on_success=alarm)
+        specs = replace(spec, id="f1"), replace(spec, id="f2"), replace(spec, id="f3", groups=(main, *later))
+        self.propose(*(SubmitJob(one, one.id, state.now_ms) for one in specs))
+        if "f1" not in state.jobs:  # an older format
+            return
+        self.propose(RegisterExecutor("uid-7", "boot", "e7", "h7:1", 3))
+        incarnation, first = state.revision, state.next_placement
+        places = (Place(state.jobs[one.id].uid, "main", 0, 1, 1, "uid-7", incarnation) for one in specs)
+        ends = (TaskEvent(first + at, 0, 1, "failed", error="broken") for at in range(3))
+        self.propose(PlaceTasks(tuple(places)), TaskEvents("uid-7", incarnation, tuple(ends)))
+        for name, project in (("missing", "default"), ("orphan", "gone")):
+            self.propose(put := replace(self.schedule(name), spec=replace(spec, project=project), next_at_ms=1))
+            self.propose(FireSchedule(put.name, state.revision, 1, 1, "", 0))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

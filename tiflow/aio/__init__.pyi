@@ -11,6 +11,7 @@ from tiflow.client.handles import Handle
 from tiflow.client.job_list import JobList
 from tiflow.client.logs import LogChunk
 from tiflow.client.options import (
+    FollowUp,
     JobOptions,
     PoolOptions,
     TaskOptions,
@@ -82,7 +83,15 @@ class Client:
     ) -> None: ...
     async def close(self) -> None:
         """Close all connections. Calls that have not returned raise OutcomeUnknown."""
-    async def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
+    async def submit(
+        self,
+        spec: JobSpec,
+        *,
+        from_job: str = "",
+        project: str = "",
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
+    ) -> JobHandle:
         """Submit a job from a description, for example from a job file."""
     async def check(self, spec: JobSpec, *, project: str = "") -> JobInfo:
         """Check a job like `submit`, but do not submit it."""
@@ -324,6 +333,8 @@ class Schedules:
         paused: bool = False,
         replace: bool = False,
         project: str = "",
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
         dry_run: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule."""
@@ -337,6 +348,8 @@ class Schedules:
         overlap: str | None = None,
         missed: str | None = None,
         keep: int | None = None,
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
         dry_run: bool = False,
     ) -> ScheduleInfo:
         """Change a schedule. The arguments are those of `create`; those that are None do not change."""

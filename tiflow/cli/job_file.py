@@ -1,8 +1,10 @@
 """Job files on the command line."""
 
+import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,7 +14,7 @@ from tiflow.errors import InvalidArgument
 if TYPE_CHECKING:
     from tiflow.spec.model import JobSpec
 
-set_option = click.option(
+_set_option = click.option(
     "--set",
     "sets",
     multiple=True,
@@ -22,6 +24,31 @@ set_option = click.option(
 )
 _ITEMS = ("items", "items-glob", "items-file")
 _PART = r'"[^"]+"|[^\s."=]+'
+
+
+def set_options(command: Callable[..., Any]) -> Any:
+    """Add the options that override keys of the job file. The command gets them all in `sets`."""
+
+    @click.option(
+        "--on-failure",
+        metavar="TARGET",
+        help="If the job fails, notify a URL or secret:PROJECT/NAME, or run a job file or '[\"COMMAND\"]'.",
+    )
+    @click.option("--on-success", metavar="TARGET", help="The same if the job finishes.")
+    @_set_option
+    @wraps(command)
+    def with_sets(sets: tuple[str, ...], on_failure: str | None, on_success: str | None, **others: Any) -> Any:
+        targets = {"on-failure": on_failure, "on-success": on_success}
+        more = (f"{key}={_target(text)}" for key, text in targets.items() if text is not None)
+        return command(sets=(*sets, *more), **others)
+
+    return with_sets
+
+
+def _target(text: str) -> str:
+    from tiflow.spec.follow_ups import is_job_file
+
+    return os.path.abspath(text) if is_job_file(text) else text
 
 
 def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "tuple[JobSpec, str]":

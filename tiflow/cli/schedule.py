@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
-from tiflow.cli.job_file import errors_name, load, set_option
+from tiflow.cli.job_file import errors_name, load, set_options
 from tiflow.cli.names import PROJECT, SCHEDULE
 from tiflow.cli.options import dry_run_option
 from tiflow.cli.output import echo, note, print_data
@@ -86,7 +86,7 @@ def _settings(*, is_new: bool) -> Callable[[Callable[..., Any]], Any]:
 @click.option(
     "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
 )
-@set_option
+@set_options
 def create(name: str, file: str, sets: tuple[str, ...], **settings: Any) -> None:
     """Create a schedule. Its runs are jobs with the id NAME-TIME (UTC).
 
@@ -106,7 +106,7 @@ def create(name: str, file: str, sets: tuple[str, ...], **settings: Any) -> None
 @schedule.command()
 @names_argument
 @_settings(is_new=False)
-@set_option
+@set_options
 def update(names: tuple[str, ...], file: str | None, sets: tuple[str, ...], dry_run: bool, **settings: Any) -> int:
     """Change schedules. Options that are not given keep their values.
 
@@ -118,7 +118,7 @@ def update(names: tuple[str, ...], file: str | None, sets: tuple[str, ...], dry_
       tiflow schedule update nightly --file job.toml
     """
     if sets and file is None:
-        raise click.UsageError("--set needs --file")
+        raise click.UsageError("--set, --on-failure and --on-success need --file")
     if file is None and all(value is None for value in settings.values()):
         raise click.UsageError("nothing to change; give an option such as --cron or --file")
 

@@ -41,7 +41,9 @@ def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
 
 def print_schedule(info: "ScheduleInfo") -> None:
     last = f"{in_zone(info.last_at_ms, info)}: {info.note}" if info.last_at_ms else ""
-    print_settings(info, ("next", next_run(info).removeprefix("next at ")), ("last", last))
+    print_settings(
+        info, ("next", next_run(info).removeprefix("next at ")), ("last", last), ("follow-up", info.follow_up)
+    )
     echo()
     print_runs(info.runs)
 

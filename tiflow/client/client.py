@@ -17,6 +17,7 @@ from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
 from tiflow.client.jobs import POLL_S_MAX, POLL_S_MIN, JobMethods
 from tiflow.client.options import (
+    FollowUp,
     JobOptions,
     PoolOptions,
     TaskOptions,
@@ -27,6 +28,7 @@ from tiflow.client.options import (
     is_fast,
     job_spec,
     outputs,
+    with_follow_ups,
 )
 from tiflow.client.projects import Projects
 from tiflow.client.schedules import Schedules
@@ -184,7 +186,15 @@ class Client(JobMethods):
     ) -> None:
         self.close()
 
-    def submit(self, spec: JobSpec, *, from_job: str = "", project: str = "") -> JobHandle:
+    def submit(
+        self,
+        spec: JobSpec,
+        *,
+        from_job: str = "",
+        project: str = "",
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
+    ) -> JobHandle:
         """Submit a job from a description, for example from a job file.
 
         When this returns, the job is replicated and survives the loss of a master. If `spec.id` is empty, an id is
@@ -199,6 +209,8 @@ class Client(JobMethods):
             from_job: Id of a long-running job of the same type that has ended. The new job starts with a copy of its
                 checkpoints.
             project: Replaces the project of `spec`. Default: `Client.project`, if `spec` has the project "default".
+            on_failure: Replaces that of `spec`; see `CommonOptions`.
+            on_success: The same.
 
         Returns:
             A handle for the job.
@@ -213,6 +225,7 @@ class Client(JobMethods):
         check_type("from_job", from_job, str)
         if not isinstance(spec, JobSpec):
             raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
+        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
         spec = sources.with_items(in_project(spec, project, self.project))
         return self._ship_and_submit(spec, self._new_upload(spec.project), from_job)
 

@@ -352,7 +352,7 @@ class JobMethods(ClusterMethods):
 
         Raises:
             NotFound: The job does not exist.
-            TaskFailed: A task failed, was canceled or was skipped.
+            TaskFailed: A task failed, was canceled, or was skipped in a job that has not finished.
         """
         return self._results(id, 0, ordered=ordered, outcomes=outcomes, pickles=pickles, rerun_lost=rerun_lost)
 

@@ -6,7 +6,8 @@ import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
-from typing import Any, TypedDict, get_type_hints
+from pathlib import Path
+from typing import Any, TypeAlias, TypedDict, get_type_hints
 
 import msgspec
 from msgspec import Struct
@@ -28,6 +29,9 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.parse import parse_resources, parse_selector
 from tiflow.spec.python import running, versions
+
+#: a URL, ``"secret:PROJECT/NAME"``, a command, a job, the name of a job file, or a dict with the keys of a job file
+FollowUp: TypeAlias = str | Sequence[str] | JobSpec | os.PathLike[str] | Mapping[str, Any]
 
 
 class CommonOptions(TypedDict, total=False):
@@ -62,6 +66,10 @@ class CommonOptions(TypedDict, total=False):
     #: uv.lock, or the path or name of an environment on the executors. By default, those of the executors; in a task,
     #: its own. For `Client.run_command`, a dict has environment variables instead
     env: Sequence[str] | str | os.PathLike[str] | Mapping[str, str]
+    #: what happens when the job has failed: a URL that gets a POST with JSON, ``"secret:PROJECT/NAME"`` for a secret
+    #: with such a URL, a command such as ``["./alarm.sh"]``, or another job, as a `JobSpec` or the name of a job file
+    on_failure: FollowUp
+    on_success: FollowUp  #: the same for a job that has finished
 
 
 class JobOptions(CommonOptions, total=False):
@@ -130,7 +138,8 @@ def check_name(name: str, known: Collection[str]) -> None:
 
 
 _hints = cache(get_type_hints)
-_CHECKED_LATER = ("path", "initializer", "initargs", "working_dir", "inputs", "env")  #: msgspec lacks their types
+#: msgspec lacks their types
+_CHECKED_LATER = ("path", "initializer", "initargs", "working_dir", "inputs", "env", "on_failure", "on_success")
 
 
 def check_type(name: str, value: object, hint: Any) -> None:
@@ -252,8 +261,30 @@ def job_spec(groups: tuple[GroupSpec, ...], options: Mapping[str, Any], **fields
         job_timeout_ms=milliseconds(options, "job_timeout_s", 0),
         queue_timeout_ms=milliseconds(options, "queue_timeout_s", 0),
         on_lost_result=options.get("on_lost_result", "rerun"),
+        on_failure=_follow_up("on_failure", options.get("on_failure")),
+        on_success=_follow_up("on_success", options.get("on_success")),
         **fields,
     )
+
+
+def with_follow_ups(spec: JobSpec, **options: FollowUp | None) -> JobSpec:
+    """Return the job with those of `on_failure` and `on_success` that are not None. Raises InvalidArgument."""
+    given = {name: _follow_up(name, value) for name, value in options.items() if value is not None}
+    return msgspec.structs.replace(spec, **given) if given else spec
+
+
+def _follow_up(name: str, value: Any) -> JobSpec | None:
+    if value is None or isinstance(value, JobSpec):
+        return value
+    from tiflow.spec.job_file import parse_follow_up  # only now: most jobs do not need it
+
+    if isinstance(value, list | tuple):
+        value = [_text(one) for one in value]
+    elif isinstance(value, Mapping):
+        value = dict(value)
+    elif not isinstance(value := _text(value), str):
+        raise InvalidArgument(f"{name} = {value!r:.80}: must be a URL, a command as a list, or a job")
+    return parse_follow_up(value, name, Path.cwd())
 
 
 def outputs(options: Mapping[str, Any], directory: str) -> dict[str, Any]:

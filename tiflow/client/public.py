@@ -63,6 +63,7 @@ from tiflow.spec.overview import Problem as Problem
 from tiflow.spec.views import ClusterInfo as ClusterInfo
 from tiflow.spec.views import ExecutorInfo as ExecutorInfo
 from tiflow.spec.views import Explanation as Explanation
+from tiflow.spec.views import FollowUpInfo as FollowUpInfo
 from tiflow.spec.views import GroupProgress as GroupProgress
 from tiflow.spec.views import HoldInfo as HoldInfo
 from tiflow.spec.views import JobChange as JobChange

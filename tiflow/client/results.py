@@ -76,7 +76,9 @@ class Collector:
         self._decode = decode
         self._page: tuple[str, dict[int, str]] = ("", {})
         self._not_run: dict[str, int] = {}  #: group → number of canceled or skipped tasks
-        self._stopped: set[str] = set()  #: workers of a long-running job that were stopped or removed: no failures
+        #: groups that have no results and no failures: workers that were stopped or removed, and groups with
+        #: `on = "failure"` in a job that has finished
+        self._stopped: set[str] = set()
         self._threads: tuple[ThreadPoolExecutor, threading.Event] | None = None  #: for fetches, and their stop
         self._updates: Iterator[JobUpdate] | None = None
         self._ended = False
@@ -257,6 +259,8 @@ class Collector:
         if update.job.long_running:
             current = {group.name for group in update.job.groups if not group.canceled}
             self._stopped = self._done.keys() - current - {MASTER_GROUP}
+        elif update.job.state == "Finished":
+            self._stopped = {group.name for group in update.job.groups if group.skipped}
         for row in update.uncommitted:
             self._add_row(row)
         for row in update.rows:

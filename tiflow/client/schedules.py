@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from tiflow import ids
-from tiflow.client.options import check_type, in_project
+from tiflow.client.options import FollowUp, check_type, in_project, with_follow_ups
 from tiflow.clock import Clock
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
@@ -64,6 +64,8 @@ class Schedules:
         paused: bool = False,
         replace: bool = False,
         project: str = "",
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
         dry_run: bool = False,
     ) -> ScheduleInfo:
         """Create a schedule.
@@ -84,6 +86,8 @@ class Schedules:
             paused: Create the schedule in the paused state.
             replace: If the schedule exists, replace its job and all its settings. It keeps its runs.
             project: See `Client.submit`.
+            on_failure: See `Client.submit`. It also reports a run that could not start.
+            on_success: See `Client.submit`.
             dry_run: Change nothing, and return the schedule as it would be, with its next five times.
 
         Raises:
@@ -93,6 +97,7 @@ class Schedules:
         """
         check_type("name", name, str)
         check_type("spec", spec, JobSpec)
+        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
         request = api.CreateSchedule(
             name=name,
             spec=in_project(spec, project, self._project),
@@ -126,12 +131,14 @@ class Schedules:
         overlap: str | None = None,
         missed: str | None = None,
         keep: int | None = None,
+        on_failure: FollowUp | None = None,
+        on_success: FollowUp | None = None,
         dry_run: bool = False,
     ) -> ScheduleInfo:
         """Change a schedule. The arguments are those of `create`; those that are None do not change.
 
         The schedule keeps its runs and its project, and stays paused if it is. Concurrent updates of different
-        settings all take effect.
+        settings all take effect. `on_failure` and `on_success` belong to the job, so they need `spec`.
 
         Raises:
             InvalidArgument: An argument is invalid, or `spec` names another project.
@@ -140,9 +147,12 @@ class Schedules:
         check_type("name", name, str)
         token = ids.new_uid(self._rng)
         request = api.UpdateSchedule(name, token, spec, cron, timezone, overlap, missed, keep, dry_run)
+        if spec is None and (on_failure is not None or on_success is not None):
+            raise InvalidArgument("spec: is missing; on_failure and on_success belong to the job, so pass it, too")
         if spec is None:
             return self._masters.call(request)
         check_type("spec", spec, JobSpec)
+        spec = with_follow_ups(spec, on_failure=on_failure, on_success=on_success)
         with shipping.shipped(spec, self._new_upload(self.get(name).project, dry_run=dry_run), name) as spec:
             return self._masters.call(structs.replace(request, job=spec))
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from tiflow.client import submission
 from tiflow.client.uploads import Upload
+from tiflow.spec.follow_ups import changed
 from tiflow.spec.items import paginate
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
 from tiflow.spec.packages import files_of
@@ -15,7 +16,7 @@ from tiflow.spec.validate import check_group
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
     """Return the job as masters accept it. Its blobs are in the cluster after `upload.flush`. Raises TiflowError."""
-    return replace(spec, groups=tuple(ship(group, upload) for group in spec.groups))
+    return changed(spec, lambda one: replace(one, groups=tuple(ship(group, upload) for group in one.groups)))
 
 
 def ship(group: GroupSpec, upload: Upload) -> GroupSpec:

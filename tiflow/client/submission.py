@@ -22,6 +22,7 @@ from tiflow.rpc.api import ListExecutors
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import (
     ITEMS_PER_BLOCK,
     TASKS_PER_JOB_MAX,
@@ -45,7 +46,7 @@ def check(spec: JobSpec) -> None:
     if not isinstance(spec, JobSpec):
         raise InvalidArgument(f"spec = {spec!r:.80}: must be a job, as tiflow.load_job returns it")
     check_job(spec)
-    for group in spec.groups:
+    for group in all_groups(spec):
         if isinstance(group.work, Framework):
             check_config(group.work)
         elif isinstance(group.work, Command) and (group.items or group.items_from or group.has_pages):

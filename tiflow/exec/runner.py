@@ -34,6 +34,7 @@ from tiflow.exec.workers import WorkerProcess, Workers
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import cut
+from tiflow.spec.follow_ups import event_variables
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Command, Framework, Result
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
@@ -276,7 +277,9 @@ class Runner:
 
     def _variables(self, run: Run) -> dict[str, str]:
         """Return the environment variables of a batch."""
-        return self.cluster | run.assignment.variables | self._identity(run)
+        assignment, cause = run.assignment, run.assignment.spec.cause
+        event = event_variables(cause, assignment.job_id, assignment.project) if cause else {}
+        return self.cluster | assignment.variables | event | self._identity(run)
 
     @staticmethod
     def _identity(run: Run) -> dict[str, str]:

@@ -15,6 +15,7 @@ from tiflow.sched.admission import admit, ends_work, spec_to_check
 from tiflow.sched.commands import AnyCommand, encode_command, join_commands
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ENTRY_BYTES_MAX
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 
 #: maximum number of entries that are proposed but not applied yet
@@ -204,7 +205,7 @@ def _fail(batch: list[_Pending], error: TiflowError) -> None:
 
 def is_expensive(spec: JobSpec | GroupSpec) -> bool:
     """Whether the spec is checked in the thread, where it may have to wait for those of clients."""
-    groups = spec.groups if isinstance(spec, JobSpec) else (spec,)
+    groups = all_groups(spec) if isinstance(spec, JobSpec) else (spec,)
     return len(msgpack.encode(spec)) > INLINE_BYTES_MAX or any(
         selector.op == "regex" for group in groups for selector in group.selectors
     )

@@ -73,6 +73,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
             for run in reversed(runs_of(state, schedule))
         ),
         times_ms=tuple(times_ms),
+        follow_up=schedule.follow_up.id if schedule.follow_up else "",
     )
 
 

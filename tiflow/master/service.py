@@ -20,7 +20,7 @@ from tiflow.master.session import preparations
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.task_list import get_grid
-from tiflow.master.views import check_task, data_bytes, first_error, job_info
+from tiflow.master.views import check_task, data_bytes, first_error, job_info, last_failure
 from tiflow.master.wait_reasons import Reason, WaitReasons
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
@@ -43,15 +43,17 @@ from tiflow.sched.dependencies import why_not
 from tiflow.sched.explain import explain, with_job
 from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import ArchivedJob, Group, Job, Story, job_state
+from tiflow.sched.model import ArchivedJob, FollowUp, Group, Job, Story, job_state
 from tiflow.sched.pools import revoked_ranges
 from tiflow.sched.story import steps_of, steps_of_task
 from tiflow.security.principal import Caller
+from tiflow.spec.follow_ups import all_groups, changed
 from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length, is_generated_id
 from tiflow.spec.views import (
     EventPage,
     Explanation,
+    FollowUpInfo,
     JobInfo,
     JobPage,
     JobStory,
@@ -140,6 +142,9 @@ class Service(StateReader):
 
     def with_retry_policy(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the masters' retry policy for tasks that do not set one."""
+        return changed(spec, self._with_own_retry_policy)
+
+    def _with_own_retry_policy(self, spec: JobSpec) -> JobSpec:
         Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
         defaults = MEMBER_RETRY if spec.framework else self._retry
         groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
@@ -152,7 +157,7 @@ class Service(StateReader):
         if isinstance(job, Job):
             leader.clients.begin(job)
             if leader.blobs is not None:
-                leader.blobs.note_job(job.uid, job.spec.project, job.spec.groups)
+                leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
         spec = command.spec
         if self.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
@@ -185,7 +190,22 @@ class Service(StateReader):
             members=tuple(members),
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
+            follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
         )
+
+    async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
+        if not follow_up.id:
+            return FollowUpInfo("", "NotStarted", follow_up.refusal)
+        try:
+            state, job = await self.find(self.state, follow_up.id, follow_up.uid)
+        except (NotFound, Unavailable) as error:
+            return FollowUpInfo(follow_up.id, "Unknown", str(error))
+        info = job_info(state, job)
+        reasons = [job.failure, first_error(state, job)] if info.state == "Failed" else []
+        if not info.ended:
+            reasons = [last_failure(state, job)]
+            reasons += [one.summary for one in await self._explain(job)][:1] if self.reading_leader else []
+        return FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
 
     async def explain_job(self, request: api.ExplainJob, caller: Caller) -> Sequence[Explanation]:
         _, job = await self.find(await self.read(), request.id)

@@ -5,13 +5,14 @@ from itertools import islice
 from typing import Any
 
 from msgspec import Struct, msgpack
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from tiflow.errors import FailedPrecondition, NotFound
 from tiflow.master.session import Session
 from tiflow.meta.records import JobRow
-from tiflow.sched.model import Executor, Group, Job, JobState, ResultRow, job_state
+from tiflow.sched.model import Executor, Group, Job, JobState, ResultRow, Story, job_state
 from tiflow.sched.state import State
+from tiflow.sched.story import steps_of
 from tiflow.sched.views import job_type
 from tiflow.spec.model import Millis
 from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
@@ -144,6 +145,13 @@ def first_error(state: State, job: Job) -> str:
     )
     first = [found for rows in failed for found in islice(rows, 1)]
     return min(first)[1].error if first else ""
+
+
+def last_failure(state: State, job: Job) -> str:
+    """Describe the newest attempt of a running job that has failed; "" if there is none among its recent steps."""
+    story = state.stories.get(job.uid) or Story(job.uid)
+    failed = [step for step in steps_of(replace(story, blocks=story.blocks[-1:])) if step.kind == "failed"]
+    return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}" if failed else ""
 
 
 def ended_info(state: State, number: int, row: ResultRow) -> Ended:

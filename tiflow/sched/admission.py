@@ -52,6 +52,7 @@ from tiflow.sched.model import SCHEDULE_SPEC_BYTES_MAX
 from tiflow.sched.schedules import spec_of_run
 from tiflow.sched.state import State
 from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import ERROR_CHARS_MAX, LABEL_CHARS_MAX, MASTER_GROUP, Framework, GroupSpec, JobSpec
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
@@ -79,7 +80,7 @@ def admit(state: State, command: _Command) -> _Command:
         return command
     admitted: _Command = check(state, command)
     if type(command) is not FireSchedule and (spec := spec_to_check(state, command)) is not None:
-        _check_sent(spec.groups if isinstance(spec, JobSpec) else (spec,))
+        _check_sent(all_groups(spec) if isinstance(spec, JobSpec) else (spec,))
     return admitted
 
 
@@ -144,7 +145,7 @@ def _submit_job(state: State, command: SubmitJob) -> SubmitJob:
 
 def _check_secrets(state: State, spec: JobSpec) -> None:
     """Report a wrong name at once. What counts is the same check when a task is assigned."""
-    for group in spec.groups:
+    for group in all_groups(spec):
         if group.secrets:
             secrets_of(state, spec.project, group.secrets.values())
 
@@ -152,7 +153,7 @@ def _check_secrets(state: State, spec: JobSpec) -> None:
 def _check_new(spec: JobSpec) -> int:
     """Check the spec of a job that starts now, and return its size in bytes."""
     size = check_job(spec)
-    for group in spec.groups:
+    for group in all_groups(spec):
         check_sent(group)
         if group.items_from:
             reason = "must be read by the client before it submits the job; only schedules read items at each run"
@@ -210,7 +211,7 @@ def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
     check_job(replace(command.spec, id=command.name))
-    for group in command.spec.groups:
+    for group in all_groups(command.spec):
         check_sent(group)
     known = state.schedules.get(command.name)
     if command.replaces and known is not None and known.spec.project != command.spec.project:

@@ -74,6 +74,8 @@ def _changes(draft: Draft, command: AnyCommand, old: Job | None, job: Job) -> It
         counts = f"{succeeded} succeeded, {failed} failed, {canceled} canceled"
         counts += f", {sums.skipped} skipped" if sums.skipped else ""
         yield "ended", f"{job_state(job, groups)}: {counts}"
+    if job.follow_up and job.follow_up != old.follow_up:
+        yield "follow-up", f"started job {job.follow_up.id}" if job.follow_up.id else job.follow_up.refusal
     if job.retry_token != old.retry_token:
         waiting = progress(draft.groups_of(job)).waiting
         yield ("retried", f"{waiting} tasks") if old.ended_at_ms else ("restarted", "")

@@ -5,6 +5,7 @@ from tiflow.sched.commands import DeleteProject, SetProject
 from tiflow.sched.draft import Draft
 from tiflow.sched.model import Project
 from tiflow.sched.state import State
+from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec
 
 
@@ -47,7 +48,8 @@ def check_quotas(state: State, spec: JobSpec) -> None:
             f"project {name}: {usage.jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or "
             f"raise it with `tiflow project set {name} --jobs N`"
         )
-    check_tasks_quota(state, name, sum(group.count for group in spec.groups))
+    # follow-ups are not checked when they start
+    check_tasks_quota(state, name, max(sum(group.count for group in one.groups) for one in all_specs(spec)))
 
 
 def check_tasks_quota(state: State, name: str, tasks: int, owner: str = "the job") -> None:

@@ -25,6 +25,7 @@ from tiflow.sched.model import (
 from tiflow.sched.result_table import ResultTable, RowKey
 from tiflow.sched.schedules import set_archived_run
 from tiflow.sched.state import State
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Millis, Python
 
 JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are removed before the retention time
@@ -128,7 +129,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
 
 def spec_size(spec: JobSpec) -> int:
     """Return the approximate size of a spec in bytes: only the fields that can be large."""
-    return sum(map(group_size, spec.groups))
+    return sum(map(group_size, all_groups(spec)))
 
 
 def group_size(spec: GroupSpec) -> int:

@@ -16,6 +16,7 @@ from tiflow.sched.commands import (
     TriggerSchedule,
 )
 from tiflow.sched.draft import Draft
+from tiflow.sched.follow_ups import follow_schedule
 from tiflow.sched.jobs import Submitted, cancel, check_specs, start_job, submit_once
 from tiflow.sched.model import ArchivedJob, Job, Pruned, Schedule
 from tiflow.sched.state import State
@@ -57,9 +58,8 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     if known is not None:
         # the last period ends with the next time of the old cron line, which may be much later than that of the new
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
-        kept = {
-            name: getattr(known, name) for name in ("created_at_ms", "last_at_ms", "note", "runs", "archived_runs")
-        }
+        names = ("created_at_ms", "last_at_ms", "note", "runs", "archived_runs", "follow_up")
+        kept = {name: getattr(known, name) for name in names}
         is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
         times = (
             {"next_at_ms": known.next_at_ms, "handled_ms": known.handled_ms}
@@ -116,6 +116,8 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
         note=note,
         handled_ms=_handled_after(schedule, command),
     )
+    if is_blocked(schedule) or not command.job_id:
+        schedule = follow_schedule(draft, schedule)
     draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
     return job
 

@@ -39,16 +39,28 @@ class InvalidField(InvalidArgument):
         value: The invalid value; None if the reason mentions it.
         bounds: Lowest and highest valid value.
         other: Name of another field that the reason mentions.
+        outer: Fields of the jobs that contain the job with this field: `on_failure.`.
     """
 
     def __init__(
-        self, key: str, reason: str, value: Any = None, bounds: tuple[int, int] | None = None, other: str = ""
+        self,
+        key: str,
+        reason: str,
+        value: Any = None,
+        bounds: tuple[int, int] | None = None,
+        other: str = "",
+        outer: str = "",
     ) -> None:
-        super().__init__(key, reason, value, bounds, other)
+        super().__init__(key, reason, value, bounds, other, outer)
+        self.outer = outer
         self.key, self.reason, self.value, self.bounds, self.other = key, reason, value, bounds, other
 
     def __str__(self) -> str:
         return self._message(in_file=False)
+
+    def within(self, key: str) -> "InvalidField":
+        """Return the same error for the job that has this one in the field `key`."""
+        return InvalidField(self.key, self.reason, self.value, self.bounds, self.other, f"{key}.{self.outer}")
 
     def in_file(self, path: str) -> InvalidArgument:
         """Return the same error with the names and units of the job file at `path`."""
@@ -60,7 +72,7 @@ class InvalidField(InvalidArgument):
         value = "" if self.value is None else f" = {show(_written(field, self.value, in_file))}"
         low, high = (str(_written(field, bound, in_file)) for bound in self.bounds or (0, 0))
         reason = self.reason.replace("{low}", low).replace("{high}", high)
-        return f"{name}{value}: {reason.replace('{other}', _name(self.other, in_file))}"
+        return f"{_name(self.outer, in_file)}{name}{value}: {reason.replace('{other}', _name(self.other, in_file))}"
 
 
 def _name(field: str, in_file: bool) -> str:

@@ -19,6 +19,7 @@
     retries-max = 100                            # retries of all tasks together
     priority = 60                                # 0 to 100; default: 50
     project = "research"                         # created by `tiflow project set`; default: "default"
+    on-failure = "https://chat.example/hook"     # or a command, or a job file; also on-success
 
     [resources]                                  # needed by each task while it runs
     cpu = 0.5                                    # or "500m"
@@ -46,7 +47,7 @@ command is its result.
 
 A job with several groups has the keys above the first empty line in [[group]] tables, with [group.resources],
 [group.placement], [group.secrets] and [group.limits]. A [placement] above them applies to groups without one. Each
-group has a name, and may wait for others: after = ["a", {group = "b", on = "completion"}], and get their
+group has a name, and may wait for others: after = ["a", {group = "b", on = "always"}], and get their
 output files: inputs = [{group = "a"}]. With on-lost-result = "fail" above the groups, the job fails if a result is
 lost with its executor; the default "rerun" computes it again.
 
@@ -74,6 +75,7 @@ from msgspec import Struct
 from tiflow.errors import InvalidArgument
 from tiflow.spec.decoders import decoder
 from tiflow.spec.env_option import parse_env, parse_variables
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, as_job_file, is_job_file
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -111,7 +113,7 @@ class PlacementFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
 class AfterFile(Struct, frozen=True, forbid_unknown_fields=True):
     """A table in `after`, which may also contain names."""
 
-    group: str
+    group: str | None = None  #: None: all groups above this one
     on: str = "success"
 
 
@@ -160,7 +162,7 @@ class GroupFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     selectors: tuple[str, ...] = ()
     resources: dict[str, Any] = {}
     placement: PlacementFile | None = None
-    after: tuple[str | AfterFile, ...] = ()
+    after: tuple[str | AfterFile, ...] | AfterFile = ()
     limits: LimitsFile = LimitsFile()
     outputs: tuple[str, ...] | None = None  #: patterns of files to keep; not None: each task has its own directory
     working_dir: str = ""
@@ -181,6 +183,9 @@ class JobFile(GroupFile, frozen=True, kw_only=True, rename="kebab", forbid_unkno
     job_timeout: str = "0s"
     queue_timeout: str = "0s"
     on_lost_result: str = "rerun"
+    #: a URL, a job file, a command, or a table with the keys of a job file and perhaps `url`
+    on_failure: str | tuple[str, ...] | dict[str, Any] | None = None
+    on_success: str | tuple[str, ...] | dict[str, Any] | None = None
     config: dict[str, Any] = {}  #: configuration of a framework job
     group: tuple[GroupFile, ...] = ()
 
@@ -217,9 +222,10 @@ def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
     return parse_job(read_toml(path, "job file"), path, Path(path).parent.resolve(), id)
 
 
-def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str = "") -> JobSpec:
+def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str = "", depth: int = 0) -> JobSpec:
     """Convert the content of a job file, whose name in errors is `path`. With `directory` None it comes from another
-    machine: its paths must be absolute, and nothing on this machine is read. Raises InvalidArgument."""
+    machine: its paths must be absolute, and nothing on this machine is read. `depth`: number of jobs that it
+    follows. Raises InvalidArgument."""
     _check_all_keys(tree, path)
     decoder(JobFile)  # for threads
     try:
@@ -239,10 +245,11 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
                 f"{path}: {alone[0]}: has no effect outside of [[group]]; move it into the groups that need it"
             )
         groups = tuple(
-            _group(group, f"{path}: group[{at}].", directory, file.placement) for at, group in enumerate(file.group)
+            _group(group, f"{path}: group[{at}].", directory, file.placement, file.group[:at])
+            for at, group in enumerate(file.group)
         )
     else:
-        groups = (_group(file, f"{path}: ", directory, None),)
+        groups = (_group(file, f"{path}: ", directory, None, ()),)
     return JobSpec(
         id=id or file.id,
         groups=groups,
@@ -255,7 +262,23 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
         project=file.project,
         on_lost_result=file.on_lost_result,
         open=isinstance(groups[0].work, Framework),
+        on_failure=parse_follow_up(file.on_failure, f"{path}: on-failure", directory, depth + 1),
+        on_success=parse_follow_up(file.on_success, f"{path}: on-success", directory, depth + 1),
     )
+
+
+def parse_follow_up(value: Any, key: str, directory: Path | None, depth: int = 1) -> JobSpec | None:
+    """Convert the value of `on-failure` or `on-success`, whose name in errors is `key`. Raises InvalidArgument."""
+    if value is None or value == "":
+        return None
+    if depth > DEPTH_MAX:
+        raise InvalidArgument(f"{key}: {TOO_DEEP}")
+    if not is_job_file(value):
+        return parse_job(as_job_file(value, key), key, directory, depth=depth)
+    if directory is None:
+        raise InvalidArgument(f"{key} = {show(value)}: needs a client that reads the file; send its keys as a table")
+    path = directory / value
+    return parse_job(read_toml(str(path), key), str(path), path.parent.resolve(), depth=depth)
 
 
 def _check_absolute(file: GroupFile, path: str) -> None:
@@ -284,16 +307,29 @@ def _check_all_keys(tree: dict[str, Any], path: str) -> None:
             check_keys(group, GroupFile, path, f"group[{at}].")
 
 
-def _group(file: GroupFile, at: str, directory: Path | None, placement: PlacementFile | None) -> GroupSpec:
+def _group(
+    file: GroupFile, at: str, directory: Path | None, placement: PlacementFile | None, above: Sequence[GroupFile]
+) -> GroupSpec:
     group = _group_spec(file, at, _work(file, at, directory), file.placement or placement)
     return msgspec.structs.replace(
         group,
         **_items(file, at, directory),
+        after=_after(file, at, above),
         directory=str(directory or "") if file.outputs is None else "",
         outputs=file.outputs or (),
         files=_files(file, directory),
         packages=parse_env(file.env, None if directory is None else str(directory), f"{at}env"),
     )
+
+
+def _after(file: GroupFile, at: str, above: Sequence[GroupFile]) -> tuple[After, ...]:
+    entries = file.after if isinstance(file.after, tuple) else (file.after,)
+    tables = [AfterFile(one) if isinstance(one, str) else one for one in entries]
+    named = [After(one.group, one.on) for one in tables if one.group is not None]
+    others = [one.name for one in above if all(after.group != one.name for after in named)]
+    if len(named) < len(tables) and not others:
+        raise InvalidArgument(f"{at}after: without a group it means the groups above; move this [[group]] down")
+    return (*named, *(After(name, one.on) for one in tables if one.group is None for name in others))
 
 
 def _files(file: GroupFile, directory: Path | None) -> Files | None:
@@ -319,7 +355,6 @@ def _group_spec(file: GroupFile, at: str, work: Work, placement: PlacementFile |
         grace_ms=parse_duration_ms(file.grace, f"{at}grace", *ANY),
         resources=parse_resources(file.resources, f"{at}resources"),
         placement=PlacementPolicy(placement.strategy, placement.spread_over, placement.max_per_executor),
-        after=tuple(After(one) if isinstance(one, str) else After(one.group, one.on) for one in file.after),
         limits=_limits(file.limits, f"{at}limits."),
         secrets=file.secrets,
     )

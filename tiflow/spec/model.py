@@ -3,7 +3,7 @@
 Records are immutable and compared by content.
 """
 
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, ClassVar, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
@@ -216,8 +216,11 @@ class After(Record, frozen=True):
     """A dependency on another group of the job, which has to end first."""
 
     group: str
-    #: success: all tasks of the other group have to succeed; completion: they only have to end
-    on: Annotated[str, OneOf(("success", "completion"))] = "success"
+    #: success: all tasks of the other group have to succeed; always, or its older name completion: they only have to
+    #: end; failure: this group or another one with "failure" has to fail, or be skipped because of a failure
+    on: Annotated[str, OneOf(("success", "failure", "always", "completion")), Since(5, ("failure", "always"))] = (
+        "success"
+    )
 
 
 class Limits(Record, frozen=True):
@@ -299,6 +302,20 @@ class Packages(Record, frozen=True):
     prebuilt: str = ""  #: absolute path of an environment on the executors, or its name in their settings
 
 
+class Cause(Record, frozen=True):
+    """What has started a job of `on_failure` or `on_success`. Its times are 0 if they do not apply."""
+
+    since: ClassVar[int] = 5
+
+    state: str  #: Failed or Finished; NotStarted if a schedule could not start its job
+    job_id: str = ""
+    error: str = ""
+    schedule: str = ""
+    submitted_at_ms: Millis = 0
+    started_at_ms: Millis = 0
+    ended_at_ms: Millis = 0
+
+
 class GroupSpec(Record, frozen=True):
     """A group of `count` tasks with the same description. A group without tasks succeeds at once."""
 
@@ -330,6 +347,7 @@ class GroupSpec(Record, frozen=True):
     attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
     files: Annotated[Files | None, Since(5)] = None  #: files of the client that tasks get
     packages: Annotated[Packages | None, Since(5)] = None  #: None: tasks run in the environment of their executor
+    cause: Annotated[Cause | None, Since(5)] = None  #: set by the masters in follow-ups; tasks get it in TIFLOW_EVENT
 
     @property
     def has_pages(self) -> bool:
@@ -363,6 +381,9 @@ class JobSpec(Record, frozen=True):
     client_ttl_ms: Annotated[Millis, Between(0, CLIENT_TTL_MS_MAX)] = 0
     #: "rerun" runs a task again if its result is lost with its executor; "fail" lets the job fail
     on_lost_result: Annotated[str, OneOf(("rerun", "fail"))] = "rerun"
+    #: job that starts in the same project when this one has failed, or when its schedule cannot start it
+    on_failure: Annotated["JobSpec | None", Since(5)] = None
+    on_success: Annotated["JobSpec | None", Since(5)] = None  #: job that starts when this one has finished
 
     @property
     def framework(self) -> bool:

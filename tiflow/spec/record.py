@@ -135,7 +135,8 @@ def _fields_with(kind: type[Record], matches: Callable[[FieldInfo], bool]) -> tu
         for field in fields(kind)
         if matches(field)
         or any(
-            _fields_with(inner, matches) or (matches is _is_newer and inner.since > 1) for inner in _kinds(field.type)
+            inner is kind or _fields_with(inner, matches) or (matches is _is_newer and inner.since > 1)
+            for inner in _kinds(field.type)
         )
     )
 

@@ -7,13 +7,17 @@ import re
 from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 
+from msgspec.structs import replace
+
 from tiflow.errors import InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, check_values, items_count
 from tiflow.spec.model import (
     AFTER_PER_JOB_MAX,
     AMOUNT_MAX,
+    DEFAULT_PROJECT,
     LABEL_CHARS_MAX,
     MASTER_GROUP,
     RESOURCES_MAX,
@@ -41,11 +45,39 @@ PATH_CHARS_MAX = 4_096
 
 
 def check_job(spec: JobSpec) -> int:
-    """Check a job, and return the size of its encoding in bytes.
+    """Check a job with its follow-ups, and return the size of its encoding in bytes.
 
     Raises:
         InvalidField: The job cannot run. The message names the field, its value and the remedy.
     """
+    _check_one(spec)
+    _check_follow_ups(spec, 1)
+    return check_size(spec)
+
+
+def _check_follow_ups(spec: JobSpec, depth: int) -> None:
+    for key, follow_up in follow_ups(spec):
+        check_nesting(key, follow_up, depth)
+        try:
+            _check_follow_up(follow_up, spec.project)
+            _check_follow_ups(replace(follow_up, project=spec.project), depth + 1)
+        except InvalidField as error:
+            raise error.within(key) from None
+
+
+def _check_follow_up(spec: JobSpec, project: str) -> None:
+    _check_one(replace(spec, id="generated"))
+    if spec.project not in (DEFAULT_PROJECT, project):
+        raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
+    if spec.client_ttl_ms or (spec.open and not spec.framework):
+        raise InvalidField("open", "a pool cannot follow a job, because it needs a client")
+    for group in spec.groups:
+        if group.items_from:
+            reason = 'cannot be read when a job has ended; use the command ["tiflow", "job", "run", "FILE"] instead'
+            raise InvalidField("items_glob" if group.items_glob else "items_file", reason)
+
+
+def _check_one(spec: JobSpec) -> None:
     check_fields(spec)
     for key, value in spec.labels.items():
         check_id("labels", key)
@@ -64,7 +96,9 @@ def check_job(spec: JobSpec) -> int:
     _check_after(spec.groups, places)
     if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
-    return check_size(spec)
+    if spec.max_failures == 1 and any(after.on == "failure" for group in spec.groups for after in group.after):
+        reason = 'cancels the groups with on = "failure" before they can run; remove it, or use {other}'
+        raise InvalidField("max_failures", reason, 1, other="on_failure")
 
 
 def check_regex_count(groups: Sequence[GroupSpec]) -> None:

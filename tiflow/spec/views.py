@@ -23,7 +23,7 @@ class GroupProgress(Struct, frozen=True):
     canceled: int = 0  #: tasks that were canceled
     running: int = 0  #: tasks that are placed on an executor or running
     waiting: int = 0  #: tasks that wait for an executor, for a retry, or for other groups
-    skipped: int = 0  #: tasks that never run, because a group that they depend on did not succeed
+    skipped: int = 0  #: tasks that never run, because the groups that they depend on did not end as required
     cpu_s: float = 0.0  #: CPU time of all attempts that have ended
     memory_bytes: int = 0  #: highest resident memory of a single attempt; 0 if unknown
 
@@ -69,6 +69,14 @@ def decode_status(report: bytes) -> dict[str, Any]:
     return {"status": status}
 
 
+class FollowUpInfo(Struct, frozen=True):
+    """The job that `on_failure` or `on_success` has started. A notification was delivered when it is Finished."""
+
+    id: str  #: job id; "" if it could not be started
+    state: str  #: as in `JobInfo.state`; NotStarted; or Unknown, for example because it was deleted
+    reason: str = ""  #: why it has not finished: its latest error, and what it waits for
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
@@ -90,6 +98,7 @@ class JobInfo(Struct, frozen=True):
     spec: JobSpec | None = None  #: description of the job without its items; None unless requested
     labels: dict[str, str] = {}  #: labels of the job
     data_bytes: int | None = None  #: size of its large values, items and files; only from `Client.get`
+    follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Client.get`
 
     @property
     def long_running(self) -> bool:
@@ -128,7 +137,7 @@ class JobInfo(Struct, frozen=True):
 
     @property
     def skipped(self) -> int:
-        """The number of tasks that were skipped because a group that they depend on did not succeed."""
+        """The number of tasks that were skipped because the groups that they depend on did not end as required."""
         return sum(group.skipped for group in self.groups)
 
     @property
@@ -262,6 +271,7 @@ class ScheduleInfo(Struct, frozen=True):
     runs: tuple[RunInfo, ...] = ()  #: the latest runs, newest first
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
     project: str = ""  #: project of its runs; older masters do not send it
+    follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
 
 
 class TaskInfo(Struct, frozen=True):
@@ -289,7 +299,7 @@ class JobEvent(Struct, frozen=True):
     revision: int  #: revision of the change
     at_ms: Millis  #: time of the event
     #: submitted, warning, started, building, paused, resumed, canceling, failing, failures, rerun, restored,
-    #: retried, ended or omitted
+    #: retried, ended, follow-up or omitted
     kind: str
     message: str  #: details
     by: str = ""  #: caller of the command that caused the event; "" if it was tiflow itself

@@ -30,6 +30,7 @@ from tiflow.spec.model import (
     Command,
     Framework,
     GroupSpec,
+    JobSpec,
     PlacementPolicy,
     RetryPolicy,
     Selector,
@@ -48,6 +49,11 @@ policies = st.builds(
     backoff_reset_s=st.sampled_from([0, 0, 0.5]),
     final_exit_codes=st.sampled_from([(), (), (3, -9)]),
 )
+_ALARM = GroupSpec("alarm", Command(("true",)), retry=RetryPolicy(1, 0, 1, 0, 0))
+#: the second one ends in the command that starts it, and starts another one
+follow_ups = st.sampled_from(
+    [JobSpec("", (_ALARM,), 60), JobSpec("", (replace(_ALARM, count=0),), on_success=JobSpec("", (_ALARM,)))]
+)
 #: optional fields of a job; most jobs have none, because otherwise few of them would run for long
 limits = st.fixed_dictionaries(
     {},
@@ -59,6 +65,8 @@ limits = st.fixed_dictionaries(
         "on_lost_result": st.sampled_from(["rerun", "fail"]),
         "open": st.booleans(),
         "client_ttl_ms": st.sampled_from([0, 9]),
+        "on_failure": follow_ups,
+        "on_success": follow_ups,
     },
 )
 groups = st.builds(
@@ -88,7 +96,7 @@ def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
     specs = draw(st.lists(groups, min_size=1, max_size=3))
     graph = [replace(spec, name=f"g{i}") for i, spec in enumerate(specs)]
     if draw(st.booleans()):
-        ons = st.sampled_from([None, "success", "success", "completion"])
+        ons = st.sampled_from([None, "success", "success", "completion", "failure"])
         for i, group in enumerate(graph):
             afters = [(other.name, draw(ons)) for other in graph[:i]]
             graph[i] = replace(group, after=tuple(After(name, on) for name, on in afters if on))
@@ -146,6 +154,7 @@ class Base(RuleBasedStateMachine):
                 for task_event in command.events if reply.value == 0 else ():
                     event(f"TaskEvents: {task_event.kind}")
             self.reference.apply(self.machine.state.now_ms, self.now_ms, command, reply)
+            self.reference.start_follow_ups(self.machine.state, reply.revision)
         return replies
 
     def apply(self, command: AnyCommand) -> Any:

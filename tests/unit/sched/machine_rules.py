@@ -13,6 +13,7 @@ from tests.unit.sched.machine_base import (
     NAMES,
     Base,
     capacities,
+    follow_ups,
     graphs,
     groups,
     limits,
@@ -206,7 +207,8 @@ class Rules(Base):
     @precondition(lambda self: self.jobs)
     def submit_again(self, data: st.DataObject) -> None:
         job = pick(data, self.jobs)
-        assert self.apply(SubmitJob(job.spec, job.token, job.submitted_at_ms)) == job
+        repeated = self.apply(SubmitJob(job.spec, job.token, job.submitted_at_ms))
+        assert repeated == (job if job.token else None)  # no client has submitted a follow-up
 
     @rule(id=st.sampled_from("abcd"))
     def submit_too_late(self, id: str) -> None:
@@ -309,6 +311,7 @@ class Rules(Base):
         in_ms=st.sampled_from([1, 900]),
         paused=st.sampled_from([False, False, False, True]),
         project=projects,
+        on_failure=st.none() | follow_ups,
     )
     def put_schedule(
         self,
@@ -319,12 +322,13 @@ class Rules(Base):
         in_ms: int,
         paused: bool,
         project: str,
+        on_failure: JobSpec | None,
     ) -> None:
         """Create a schedule twice, like a client that got no reply."""
         self.tokens += 1
         command = PutSchedule(
             name,
-            JobSpec("", specs, project=project),
+            JobSpec("", specs, project=project, on_failure=on_failure),
             "* * * * *",
             "UTC",
             f"token-{self.tokens}",

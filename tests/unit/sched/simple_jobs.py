@@ -87,6 +87,7 @@ class ModelJob:
     failed_before: int = 0  #: failed tasks that the last retry did not include
     settled: dict[int, int] = field(default_factory=dict)  #: by attempt of the job master, see `Job.settled`
     skipped: set[str] = field(default_factory=set)  #: names of skipped groups
+    followed: JobState | None = None  #: the end for which its follow-up was started
 
     @property
     def framework(self) -> bool:
@@ -170,6 +171,7 @@ class ModelJob:
     def retry(self, group: str, indexes: range | None, now_ms: int) -> None:
         self.submitted_ms, self.retried, self.started, self.ended_once = now_ms, 0, False, False
         self.canceled = self.failed = False
+        self.followed = None
         for name in self.tasks:
             selected = self.selected(name, group, indexes)
             for i, task in selected.items():
@@ -211,13 +213,21 @@ class ModelJob:
             del self.held[name]
             needed = [after.group for after in afters if after.on == "success"]
             failed = any(task.state is not TaskState.SUCCEEDED for group in needed for task in self.tasks[group])
-            if (failed or self.skipped.intersection(needed)) and not self.cursors.get(name):
+            alarms = [self.has_failed(after.group) for after in afters if after.on == "failure"]
+            if (failed or self.skipped.intersection(needed) or (alarms and not any(alarms))) and not self.cursors.get(
+                name
+            ):
                 self.skipped.add(name)
                 for task in self.tasks[name]:
                     if task.state is WAITING:
                         task.move(TaskState.SKIPPED)
             self.decide()
             return
+
+    def has_failed(self, name: str) -> bool:
+        if name in self.skipped:
+            return any(self.has_failed(after.group) for after in self.specs[name].after if after.on == "success")
+        return any(task.state is not TaskState.SUCCEEDED for task in self.tasks[name])
 
     def status(self) -> JobState:
         states = [task.state for task in self.all()]
@@ -243,6 +253,7 @@ class ModelSchedule:
     paused: bool
     runs: list[int] = field(default_factory=list)
     handled: list[tuple[int, int]] = field(default_factory=list)  #: periods [start, stop) that have had their run
+    follow_up: int = 0  #: uid of the newest one for a run that could not start
 
     def unhandled_from(self, at_ms: int) -> int:
         while stops := [stop_ms for start_ms, stop_ms in self.handled if start_ms <= at_ms < stop_ms]:

@@ -5,6 +5,7 @@ checks each state change against the tables in `tiflow.sched.model`.
 """
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
@@ -49,6 +50,7 @@ from tiflow.sched.state import State
 from tiflow.sched.story import last_steps
 from tiflow.sched.views import Tasks, job_state, results, task_state
 from tiflow.sched.views import tasks as show_tasks
+from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import GroupSpec, JobSpec, RetryPolicy
 
 
@@ -80,6 +82,7 @@ class ReferenceModel:
         self.hold_ms = self.hold_revision = 0
         self.drained: dict[str, int] = {}  #: by name of the executor: deadline of the drain; 0: none
         self.wall_ms = 0
+        self.unstarted: ModelSchedule | None = None  #: the last command could not start its run
 
     def apply(self, now_ms: int, wall_ms: int, command: AnyCommand, reply: Reply) -> None:
         """Apply a command, and check the reply of the machine."""
@@ -88,6 +91,33 @@ class ReferenceModel:
             self._fire(command, now_ms, wall_ms, reply)
         else:
             self._apply(now_ms, command, reply)
+        self._settle()
+
+    def start_follow_ups(self, state: State, revision: int) -> None:
+        """Start the follow-ups that are due. Only their ids and uids are taken from the machine."""
+
+        def start(name: str, cause: str, spec: JobSpec | None, project: str) -> int:
+            if spec is None or project not in self.projects:
+                return 0
+            new = (job for job in state.jobs.values() if job.uid not in self.jobs and job.uid <= revision)
+            (job,) = (job for job in new if job.id.rpartition(".on-")[0] == name)
+            assert (job.spec.project, job.spec.groups[0].cause.state) == (project, cause)
+            assert [replace(group, cause=None) for group in job.spec.groups] == list(spec.groups)
+            self._add_job(job, state.now_ms)
+            self._settle()
+            return job.uid
+
+        schedule, self.unstarted = self.unstarted, None
+        if schedule and not (schedule.follow_up in self.jobs and self.jobs[schedule.follow_up].alive):
+            spec = schedule.command.spec
+            schedule.follow_up = start(schedule.command.name, "NotStarted", spec.on_failure, spec.project)
+        while ended := [job for job in self.jobs.values() if not job.alive and job.followed is not job.status()]:
+            for job in ended:
+                job.followed, spec = job.status(), job.job.spec
+                follow_up = {"Failed": spec.on_failure, "Finished": spec.on_success}.get(job.followed)
+                start(job.job.id, job.followed, follow_up, spec.project)
+
+    def _settle(self) -> None:
         for job in self.jobs.values():
             job.end_with_master()
             failed = sum(task.state is TaskState.FAILED for task in job.all()) + job.dropped_failed
@@ -226,8 +256,12 @@ class ReferenceModel:
         """Add a job. Returns: whether it is new."""
         if job.uid in self.jobs:
             return False
+        assert self.within_quotas(job.spec)
+        self._add_job(job, now_ms)
+        return True
+
+    def _add_job(self, job: Job, now_ms: int) -> None:
         spec = job.spec
-        assert self.within_quotas(spec)
         assert all(other.job.id != spec.id for other in self.jobs.values())
         tasks = {group.name: [Task() for _ in range(group.count)] for group in spec.groups}
         policies = {group.name: group.retry for group in spec.groups}
@@ -235,7 +269,6 @@ class ReferenceModel:
         self.jobs[job.uid] = ModelJob(
             job, tasks, policies, {group.name: group for group in spec.groups}, held, now_ms
         )
-        return True
 
     def usage(self, project: str) -> tuple[int, int, int]:
         """Return the numbers of active jobs, of waiting tasks, and of running tasks that are not blocked."""
@@ -251,7 +284,7 @@ class ReferenceModel:
     def within_quotas(self, spec: JobSpec) -> bool:
         """Whether the quotas of the project allow the job."""
         project, (jobs, _, _) = self.projects[spec.project], self.usage(spec.project)
-        tasks = sum(group.count for group in spec.groups)
+        tasks = max(sum(group.count for group in one.groups) for one in all_specs(spec))
         return not (0 < project.jobs_max <= jobs) and self.can_queue(spec.project, tasks)
 
     def can_queue(self, name: str, tasks: int) -> bool:
@@ -288,6 +321,7 @@ class ReferenceModel:
         overlap = schedule.command.overlap
         full = schedule.command.spec.project not in self.projects or not self.within_quotas(schedule.command.spec)
         if not command.job_id or taken or full or (live and overlap == "skip"):
+            self.unstarted = None if command.job_id and live and overlap == "skip" else schedule
             assert reply.value is None
             return
         assert (schedule.uid, command.at_ms) not in self.fired, "each time starts at most one run"

@@ -27,14 +27,16 @@ def cluster() -> Cluster:
 
 
 def spec(*after: tuple[str, *tuple[str, ...]], count: int = 1, **limits: Any) -> JobSpec:
-    """Return a spec. `("b", "a", "c?")`: group b comes after a (on success) and c (on completion)."""
+    """Return a spec. `("b", "a", "c?")`: group b comes after a (on success) and c (on completion).
+    `"a!"`: on failure."""
+    ons = {"?": "completion", "!": "failure"}
     groups = tuple(
         GroupSpec(
             name,
             Command(("true",)),
             count,
             retry=ONCE,
-            after=tuple(After(one.rstrip("?"), "completion" if one.endswith("?") else "success") for one in befores),
+            after=tuple(After(one.rstrip("?!"), ons.get(one[-1], "success")) for one in befores),
         )
         for name, *befores in after
     )
@@ -91,6 +93,30 @@ def test_a_group_runs_when_all_groups_before_it_have_succeeded(cluster):
 
     assert turns == [["begin"], ["left", "right"], ["end"], []]
     assert cluster.status(job) is JobState.FINISHED
+
+
+@pytest.mark.parametrize(
+    ("failing", "turns", "status"),
+    [
+        ("", [["a"], ["b"], ["last"], [], []], JobState.FINISHED),
+        ("a", [["a"], ["alarm"], ["page"], ["last"], []], JobState.FAILED),
+        ("b", [["a"], ["b"], ["alarm"], ["page"], ["last"]], JobState.FAILED),
+    ],
+)
+def test_a_group_on_failure_runs_only_after_a_failure_which_it_does_not_repair(cluster, failing, turns, status):
+    groups = ("a",), ("b", "a"), ("alarm", "b!"), ("page", "alarm"), ("unpaged", "page!"), ("last", "unpaged?")
+    job, executor = submit(cluster, *groups), cluster.register(slots=100)
+    assert reasons(cluster, job)[2] == "after b (failure)"
+
+    assert [run(cluster, executor, **{failing: "failed"}) for _ in range(5)] == turns
+    assert cluster.status(job) is status
+    ended = cluster.state.groups_of(job)
+    assert why_not(job, ended[4], ended) == "skipped, because no task of page failed"
+
+
+def test_a_group_on_failure_that_could_never_run_is_refused():
+    with pytest.raises(InvalidArgument, match=r"max_failures = 1: cancels the groups .* use on_failure"):
+        check_job(spec(("a",), ("alarm", "a!"), max_failures=1))
 
 
 def test_the_explanation_names_the_groups_that_a_group_waits_for(cluster):

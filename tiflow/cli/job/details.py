@@ -21,7 +21,7 @@ from tiflow.terminal import size
 if TYPE_CHECKING:
     from tiflow.cli.job.records import JobDescription
     from tiflow.client.client import Client
-    from tiflow.spec.views import JobInfo, TaskInfo
+    from tiflow.spec.views import FollowUpInfo, JobInfo, TaskInfo
 
 SHOWN_MEMBERS = 100
 
@@ -95,6 +95,10 @@ def _failure_fields(info: "JobInfo", task: "TaskInfo") -> list[tuple[str, str]]:
     ]
 
 
+def _follow_up(info: "FollowUpInfo") -> str:
+    return f"{info.id or 'it'} is {info.state}\n{info.reason}".strip()
+
+
 def _show_job(client: "Client", info: "JobInfo") -> None:
     failed = _first_failed(client, info)
     print_fields(
@@ -112,6 +116,7 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
             *(_failure_fields(info, failed) if failed else ()),
             *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
+            ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
             ("waiting", "unknown without a leader" * (given().is_stale and not info.ended)),
             ("members", "unknown without a leader" * (given().is_stale and info.long_running)),
         ]

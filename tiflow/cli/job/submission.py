@@ -12,7 +12,7 @@ from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.failures import summary
 from tiflow.cli.job.results import open_results, output_option, show_results, write_results
 from tiflow.cli.job.text import verdict
-from tiflow.cli.job_file import errors_name, load, set_option
+from tiflow.cli.job_file import errors_name, load, set_options
 from tiflow.cli.names import JOB, PROJECT
 from tiflow.cli.options import dry_run_option, given
 from tiflow.cli.output import echo, note, print_data
@@ -36,7 +36,7 @@ id_option = click.option(
 @click.argument("file", type=click.Path())
 @id_option
 @project_option
-@set_option
+@set_options
 @output_option
 @click.option("-d", "--detach", is_flag=True, help="Print the id and do not wait, like `tiflow job submit`.")
 @dry_run_option
@@ -90,7 +90,7 @@ def run(
 @click.argument("file", type=click.Path(), required=False)
 @id_option
 @project_option
-@set_option
+@set_options
 @click.option(
     "--from",
     "from_job",
@@ -149,7 +149,7 @@ def clone(job_id: str, new_id: str) -> None:
 @click.argument("job_id", metavar="ID", type=JOB)
 @click.argument("file", type=click.Path())
 @project_option
-@set_option
+@set_options
 def update(job_id: str, file: str, project: str, sets: tuple[str, ...]) -> None:
     """Change a long-running job to what FILE says.
 

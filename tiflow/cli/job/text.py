@@ -40,7 +40,8 @@ def verdict(info: "JobInfo") -> str:
 
 def percent(job: "JobInfo") -> str:
     """Return the share of the tasks that succeeded."""
-    return f"{100 * job.succeeded // job.total}%" if job.total else "-"
+    total = job.total - job.skipped * (job.state == "Finished")  # without groups that only run after a failure
+    return f"{100 * job.succeeded // total}%" if total else "-"
 
 
 def short_reason(reason: str) -> str:

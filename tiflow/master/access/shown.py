@@ -3,14 +3,21 @@
 from msgspec.structs import replace
 
 from tiflow.security.principal import SUBMITTER, Principal
+from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
 from tiflow.spec.views import TaskInfo
 
 
 def shown_spec(spec: JobSpec, principal: Principal) -> JobSpec:
     """Items and attachments are left out, because they may have megabytes. A job master keeps its attachments:
-    clients send its spec back to update or continue the job."""
+    clients send its spec back to update or continue the job. For that, its follow-ups stay complete, too."""
     sees_input = principal.has_role(SUBMITTER)
+    if sees_input and spec.framework:
+        return _shown(spec, sees_input=True)
+    return changed(spec, lambda one: _shown(one, sees_input=sees_input))
+
+
+def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
     groups = (
         replace(
             one,

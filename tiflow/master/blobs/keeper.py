@@ -23,6 +23,7 @@ from tiflow.rpc.channels import Channels
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec
 from tiflow.store.holder import machine
 from tiflow.values import is_loopback
@@ -243,7 +244,7 @@ class Keeper:
 
     def check_stored(self, job: Job) -> None:
         """Raise FailedPrecondition if a job cannot run again because its data is gone."""
-        entries, keys = self.catalog.entries, set(_keys(job.spec.project, job.spec.groups))
+        entries, keys = self.catalog.entries, set(_keys(job.spec.project, all_groups(job.spec)))
         if self.knows_holders and (gone := [key for key in keys if not (key in entries and entries[key].holders)]):
             raise FailedPrecondition(
                 f"{terminal.size(sum(key.blob.size_bytes for key in gone))} of the data of job {job.id} are no "
@@ -308,12 +309,12 @@ class Keeper:
         async for job in in_slices(jobs):
             project, is_there = job.spec.project, job.uid in state.job_ids
             if is_there and (job.spec.framework or job.uid not in self._jobs):  # only those can be updated
-                self.note_job(job.uid, project, job.spec.groups)
+                self.note_job(job.uid, project, all_groups(job.spec))
             (ended if job.ended_at_ms else used).update(self._jobs.get(job.uid, ()))
             for group in state.groups_of(job) if job.spec.open and is_there else ():
                 if group.spec is not None and group.spec.attachments:
                     (ended if group.ended else used).update(_keys(project, (group.spec,)))
-        return used, ended, {key for one in schedules for key in _keys(one.spec.project, one.spec.groups)}
+        return used, ended, {key for one in schedules for key in _keys(one.spec.project, all_groups(one.spec))}
 
     async def _limit_spare(self, spare: list[tuple[int, Key]]) -> None:
         """Discard the oldest spare blobs of projects that exceed their quota with them."""

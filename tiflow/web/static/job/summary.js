@@ -27,9 +27,11 @@ import { TimeSpent } from "./timeline.js";
 const stateOf = (group) =>
   ["running", "waiting", "failed", "canceled", "skipped"].find((state) => group[state]) ?? "succeeded";
 
+const afterText = ({ group, on }) => (on === "success" ? group : `${group} (${on})`);
+
 const GroupCard = ({ group, after = [], isChosen }) =>
   html`<a class="card" href=${here({ group: group.name, from: "", to: "" })} aria-current=${isChosen}
-      title=${after.length ? `After ${after.join(", ")}` : null}>
+      title=${after.length ? `After ${after.map(afterText).join(", ")}` : null}>
     <span><b>${group.name}</b><${State} of=${stateOf(group)} /></span>
     <${Progress} of=${group} />
   </a>`;
@@ -56,7 +58,7 @@ function inColumns(groups, after) {
 function Groups({ job, chosen, specs }) {
   const after = new Map(specs.map((spec) => [spec.name, spec.after.map((one) => one.group)]));
   const card = (group) =>
-    html`<${GroupCard} group=${group} after=${after.get(group.name)} isChosen=${group === chosen} />`;
+    html`<${GroupCard} group=${group} after=${specs.find((spec) => spec.name === group.name)?.after} isChosen=${group === chosen} />`;
   const column = (groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}<div>${groups.map(card)}</div>`;
   return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
 }
@@ -135,6 +137,13 @@ function TaskSection({ job, group, query, specs }) {
   <//>`;
 }
 
+function FollowUp({ id, state, reason }) {
+  return html`<${Section} title="Follow-up">
+    <p>${id && html`<a href=${href("jobs", id)}>${id}</a>`} <${State} of=${state} /></p>
+    ${reason && html`<p class="muted">${capital(reason)}</p>`}
+  <//>`;
+}
+
 export function Summary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
@@ -149,6 +158,7 @@ export function Summary({ job, query, specs }) {
     ${showsError && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
     <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
+    ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
     ${counts.failed > 0 && html`<${Section} title="Errors"><${Errors} job=${job} most=${3} /><//>`}
     ${hasMembers && html`<${Section} title="Members"><${Members} job=${job} /><//>`}
     ${isBatch && group && html`<${TaskSection} job=${job} group=${group} query=${query} specs=${specs} />`}
