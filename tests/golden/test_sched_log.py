@@ -91,6 +91,7 @@ from tiflow.sched.model import (
     Ended,
     Executor,
     Failures,
+    FollowUp,
     Group,
     Job,
     JobEvents,
@@ -184,7 +185,7 @@ def test_the_log_uses_every_command_and_every_field() -> None:
 
     unused = all_fields(AnyCommand) - found
     # UnarchiveJob only copies records of the state, whose fields the snapshot covers
-    copied = (*STORED, TaskStep)
+    copied = (*STORED, FollowUp, TaskStep)
     assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
 
 

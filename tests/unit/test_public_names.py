@@ -12,9 +12,9 @@ from tiflow.client import public
 ROOT = Path(__file__).parents[2]
 NAMES = """
     Alert AlreadyExists Attempt AuditCheck AuditLine BrokenPool CallOptions Client Cluster ClusterEvent ClusterInfo
-    ClusterOverview Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding GroupProgress
-    Handle HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList JobOptions
-    JobSpec JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown
+    ClusterOverview Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding FollowUpInfo
+    GroupProgress Handle HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList
+    JobOptions JobSpec JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown
     PermissionDenied PlacedTask PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected
     ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo SecretInfo Task TaskAttempts TaskFailed TaskFile
     TaskInfo TaskOptions TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable Workers

@@ -34,8 +34,8 @@ from tiflow.exec.workers import WorkerProcess, Workers
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.failures import cut
-from tiflow.spec.follow_ups import event_variables
 from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Command, Framework, Result
+from tiflow.spec.notifications import event_variables
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
 STUCK_NAMED_MAX = 3  #: processes to show in `executor list`; the log has all

@@ -157,7 +157,7 @@ def _check_schedule(state: State, schedule: Schedule) -> None:
 
 
 def _check_tables(state: State) -> None:
-    assert len(state.jobs) <= state.limits.jobs_max
+    assert sum(bool(job.token) for job in state.jobs.values()) <= state.limits.jobs_max  # without follow-ups
     assert len(state.executors) - len(state.dead) <= state.limits.executors_max
     assert len(state.dead) <= state.limits.executors_dead_max
     assert len(state.deleted) <= state.limits.deleted_max

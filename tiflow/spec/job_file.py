@@ -75,7 +75,7 @@ from msgspec import Struct
 from tiflow.errors import InvalidArgument
 from tiflow.spec.decoders import decoder
 from tiflow.spec.env_option import parse_env, parse_variables
-from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, as_job_file, is_job_file
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -96,6 +96,7 @@ from tiflow.spec.model import (
     Work,
     advertised,
 )
+from tiflow.spec.notifications import as_job_file, is_job_file
 from tiflow.spec.parse import master_work, parse_resources, parse_selector
 from tiflow.spec.sources import lines
 from tiflow.toml import check_keys, read_toml, type_error

@@ -488,3 +488,35 @@ def test_where_a_job_runs(tmp_path: Path):
         PlacementPolicy("binpack"),
         PlacementPolicy("spread", "zone", 2),
     ]
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ('"chat.example/T0PSECRET"', "on-failure: must be an http or https URL"),
+        ('"https://chat.example/T0PSECRET 1"', "on-failure: must be an http or https URL"),
+        ('"secret:hook"', "must be the name of a secret, PROJECT/NAME"),
+        ("5", "on-failure = 5: must be a string in quotes, a list or a table"),
+        ("[]", "on-failure: argv is missing"),
+        ('"job.toml"', "at most 3 jobs can follow each other"),
+        ('"missing.toml"', "missing.toml: cannot be read"),
+        ('{url = "http://a/T0PSECRET", argv = ["true"]}', "on-failure.argv: has no effect with url"),
+        ('{url = "http://a/T0PSECRET", attempts = -1}', "on-failure.attempts = -1: must be between"),
+        ('{argv = ["true"], selector = []}', "on-failure: unknown key selector = []; did you mean selectors?"),
+    ],
+)
+def test_errors_in_on_failure_name_the_key_but_not_the_url(tmp_path: Path, value: str, message: str):
+    with pytest.raises(InvalidArgument) as caught:
+        submit(write(tmp_path, f'argv = ["true"]\non-failure = {value}'))
+
+    assert message in str(caught.value)
+    assert "T0PSECRET" not in str(caught.value)
+
+
+def test_after_without_a_group_means_the_other_groups_above(tmp_path: Path):
+    group = '[[group]]\nargv = ["true"]\nname = "{}"\nafter = {}\n'.format
+    text = group("a", []) + group("b", []) + group("c", '[{on = "failure"}, "a"]') + group("d", [])
+
+    assert submit(write(tmp_path, text)).groups[2].after == (After("a"), After("b", "failure"))
+    with pytest.raises(InvalidArgument, match="means the groups above"):
+        submit(write(tmp_path, group("a", '{on = "always"}')))

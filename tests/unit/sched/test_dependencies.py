@@ -9,7 +9,17 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, Cluster
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import CancelJob, ExpireExecutor, PauseJob, Place, PlaceTasks, RerunLost, SubmitJob
+from tiflow.sched.commands import (
+    FORMAT,
+    CancelJob,
+    ExpireExecutor,
+    PauseJob,
+    Place,
+    PlaceTasks,
+    RerunLost,
+    SetFormat,
+    SubmitJob,
+)
 from tiflow.sched.dependencies import why_not
 from tiflow.sched.explain import explain
 from tiflow.sched.model import Executor, Job, JobState, TaskState
@@ -104,6 +114,7 @@ def test_a_group_runs_when_all_groups_before_it_have_succeeded(cluster):
     ],
 )
 def test_a_group_on_failure_runs_only_after_a_failure_which_it_does_not_repair(cluster, failing, turns, status):
+    cluster.apply(SetFormat(FORMAT))
     groups = ("a",), ("b", "a"), ("alarm", "b!"), ("page", "alarm"), ("unpaged", "page!"), ("last", "unpaged?")
     job, executor = submit(cluster, *groups), cluster.register(slots=100)
     assert reasons(cluster, job)[2] == "after b (failure)"
@@ -233,7 +244,7 @@ REFUSED = [
     ),
     (
         replace(spec(("a",)), groups=(replace(spec(("a",)).groups[0], after=(After("a", "luck"),)),)),
-        'after.on = "luck": must be one of success, completion',
+        'after.on = "luck": must be one of success, failure, always',
     ),
 ]
 

@@ -122,14 +122,14 @@ def test_no_record_has_a_newer_format_than_this_release():
     assert max(formats(AnyCommand), default=1) <= FORMAT
 
 
-def formats(annotation: Any) -> set[int]:
+def formats(annotation: Any, outer: tuple[type, ...] = ()) -> set[int]:
     found = {annotation.format} if isinstance(annotation, Since) else set()
-    if isinstance(annotation, type) and issubclass(annotation, Struct):
+    if isinstance(annotation, type) and issubclass(annotation, Struct) and annotation not in outer:
         found.add(getattr(annotation, "since", 1))
         for field in structs.fields(annotation):
-            found |= formats(field.type)
+            found |= formats(field.type, (*outer, annotation))
     for part in get_args(annotation):
-        found |= formats(part)
+        found |= formats(part, outer)
     return found
 
 

@@ -140,5 +140,6 @@ export function JobActions({ job }) {
 export function merged(old, job) {
   if (job.revision <= old.revision) return old;
   const isSame = old.state === job.state && old.uid === job.uid;
-  return { ...job, waiting: isSame ? old.waiting : [], members: old.members, error: isSame ? old.error : job.error };
+  const details = isSame ? { waiting: old.waiting, error: old.error, follow_up: old.follow_up } : { waiting: [] };
+  return { ...job, members: old.members, ...details };
 }
