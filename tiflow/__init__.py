@@ -41,8 +41,10 @@ __all__ = [
     "ClusterEvent",
     "ClusterInfo",
     "ClusterOverview",
+    "CurrentStep",
     "Dashboard",
     "Diagnosis",
+    "DurableOptions",
     "ErrorGroup",
     "ExecutorInfo",
     "Explanation",
@@ -54,6 +56,7 @@ __all__ = [
     "HoldInfo",
     "Internal",
     "InvalidArgument",
+    "Job",
     "JobChange",
     "JobErrors",
     "JobEvent",
@@ -103,11 +106,15 @@ __all__ = [
     "__version__",
     "as_completed",
     "cluster",
+    "current_step",
     "gather",
+    "job",
     "load_job",
     "put",
+    "sleep",
     "task",
     "wait",
+    "wait_for_signal",
     "workers",
 ]
 
@@ -119,6 +126,10 @@ _WITHOUT_CLIENT = {
     "Task": "tiflow.client.task",
     "TaskStopped": "tiflow.errors",
     "task": "tiflow.client.task",
+    **dict.fromkeys(("as_completed", "gather", "wait"), "tiflow.client.waiting"),
+    **dict.fromkeys(("Job", "job", "sleep", "wait_for_signal"), "tiflow.client.durable.job"),
+    **dict.fromkeys(("CurrentStep", "current_step"), "tiflow.client.durable.perform"),
+    **dict.fromkeys(("TaskFailed", "TiflowError"), "tiflow.errors"),
 }
 
 

@@ -73,6 +73,14 @@ class JobHandle:
             fast=self.fast,
         )
 
+    def result(self, *, timeout_s: float | None = None) -> Any:
+        """Wait for the durable job, and return the value of its function. See `Client.result`."""
+        return self.client._result(self.id, self.uid, timeout_s)
+
+    def signal(self, name: str, value: object = None) -> None:
+        """Send a signal to the durable job. See `Client.signal`."""
+        self.client.signal(self, name, value)
+
     def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""
         return self.client.cancel(self.id)

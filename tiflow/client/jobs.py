@@ -21,13 +21,14 @@ from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import check_type
 from tiflow.client.progress import follow
 from tiflow.client.results import Collector, Result
-from tiflow.errors import InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
 from tiflow.rpc import api
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, TaskAttempts, Timeline
+from tiflow.spec.failures import describe
 from tiflow.spec.job_filter import JobFilter, parse_states
-from tiflow.spec.model import JobSpec
+from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
 from tiflow.spec.python.encoding import decode_plain
 from tiflow.spec.update import master_of
@@ -47,6 +48,7 @@ from tiflow.startup import Deferred
 if TYPE_CHECKING:
     from tiflow.client import shipping
     from tiflow.client.blobs import Blobs
+    from tiflow.client.handle import JobHandle
     from tiflow.client.uploads import Upload
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.spec.python import calls, hints
@@ -534,6 +536,64 @@ class JobMethods(ClusterMethods):
             for update in updates:
                 bound = update.job.uid
                 yield update
+
+    def signal(self, job: "str | JobHandle", name: str, value: object = None) -> None:
+        """Send a value to a durable job, which gets it once from `tiflow.wait_for_signal(name)`, now or later.
+
+        When this returns, the signal is replicated.
+
+        Args:
+            job: The job, or its id.
+            name: Name of the signal.
+            value: Any value of up to 64 KiB that can be pickled.
+
+        Raises:
+            NotFound: The job does not exist.
+            FailedPrecondition: It is not a durable job, or has ended.
+            InvalidArgument: The name or the value is invalid.
+        """
+        from tiflow.client.durable.job import check_signal_name
+
+        id: Any = getattr(job, "id", job)  # handles of tiflow.aio have another class
+        check_type("job", id, str)
+        check_signal_name(name)
+        try:
+            data = calls.encode(value)
+        except Exception as error:  # a user's __reduce__ may raise anything
+            raise InvalidArgument(f"the value cannot be pickled: {describe(error)}") from error
+        if len(data) > INLINE_BYTES_MAX:
+            raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
+        self._masters.call(api.SendSignal(id, name, data, ids.new_uid(self._rng), getattr(job, "uid", 0)))
+
+    def result(self, id: str, *, timeout_s: float | None = None) -> Any:
+        """Wait for a durable job, and return the value of its function, or raise its exception.
+
+        Raises:
+            TaskFailed: The job was canceled, or has failed in another way than by an exception.
+            OutcomeUnknown: It has not ended within `timeout_s`. It keeps running.
+            NotFound, FailedPrecondition: It does not exist, or is not a durable job.
+        """
+        return self._result(id, 0, timeout_s)
+
+    def _result(self, id: str, uid: int, timeout_s: float | None) -> Any:
+        if timeout_s is not None:
+            self.wait(id, timeout_s=timeout_s)
+        position, job, values = _Position(), JobInfo(), list[Any]()
+        for update in self._watch(id, uid, lambda: position.row):
+            job = update.job
+            if job.type != "durable":
+                raise FailedPrecondition(f"job {id} is not a function of @tiflow.job; read its `results`")
+            for ended in update.rows:
+                position.row = ended.row + 1
+                if ended.group == MASTER_GROUP and ended.results:
+                    values = list(decode_results(ended.results))
+        if job.state == "Finished" and values and isinstance(values[0], bytes):
+            return calls.decode(values[0])
+        for step in self._masters.call(api.ListSteps(id, job.uid, only_end=True)).steps:
+            if step.outcome and (job.state == "Finished" or (job.state == "Failed" and step.outcome.error)):
+                data: Any = step.outcome.data
+                return calls.value_of(data if isinstance(data, bytes) else self._blobs.read(job.project, data))
+        raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
 
     def _cursors(self, id: str, uid: int) -> dict[str, int]:
         """Return for each group the index from which on no task was ever placed. Groups with 0 are left out."""

@@ -1,11 +1,16 @@
 """The public names of `tiflow`, which loads this module when one of them is first used."""
 
-from concurrent.futures import wait as wait
-
 from tiflow.client.client import Client as Client
 from tiflow.client.connection import Cluster as Cluster
 from tiflow.client.connection import cluster as cluster
 from tiflow.client.connection import put as put
+from tiflow.client.durable.job import DurableOptions as DurableOptions
+from tiflow.client.durable.job import Job as Job
+from tiflow.client.durable.job import job as job
+from tiflow.client.durable.job import sleep as sleep
+from tiflow.client.durable.job import wait_for_signal as wait_for_signal
+from tiflow.client.durable.perform import CurrentStep as CurrentStep
+from tiflow.client.durable.perform import current_step as current_step
 from tiflow.client.files import TaskFile as TaskFile
 from tiflow.client.handle import JobHandle as JobHandle
 from tiflow.client.handles import Handle as Handle
@@ -22,6 +27,7 @@ from tiflow.client.task import Task as Task
 from tiflow.client.task import task as task
 from tiflow.client.waiting import as_completed as as_completed
 from tiflow.client.waiting import gather as gather
+from tiflow.client.waiting import wait as wait
 from tiflow.client.workers import Workers as Workers
 from tiflow.client.workers import workers as workers
 from tiflow.errors import AlreadyExists as AlreadyExists

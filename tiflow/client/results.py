@@ -252,7 +252,8 @@ class Collector:
             self._updates, self._ended = None, True
             return False
         self._job_ended = update.job.ended
-        for group in update.job.groups:
+        is_durable = update.job.type == "durable"  # its result is that of its function
+        for group in update.job.groups[:1] if is_durable else update.job.groups:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name
             self._not_run[group.name] = group.canceled + group.skipped
@@ -265,7 +266,8 @@ class Collector:
             self._add_row(row)
         for row in update.rows:
             if row.row >= self._next_row:
-                self._add_row(row)
+                if not is_durable or row.group == MASTER_GROUP:
+                    self._add_row(row)
                 self._next_row = row.row + 1
         return True
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, U
 from tiflow.client.options import check_name
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, Limits, PlacementPolicy, RetryPolicy
+from tiflow.spec.python import running
 from tiflow.values import parse_duration_ms
 
 P = ParamSpec("P")
@@ -62,7 +63,9 @@ class Task(Generic[P, T, R]):
         pool_options(self._options)  # reports mistakes at the line that has them
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run the function in this process. Options have no effect."""
+        """Run the function in this process. Options have no effect, except in a durable job, where this is a step."""
+        if running.job is not None:
+            return cast("T", _call_as_step(self, args, kwargs))
         return self._function(*args, **kwargs)
 
     def submit(self, /, *args: Any, **kwargs: Any) -> "Future[R]":
@@ -94,7 +97,8 @@ class Task(Generic[P, T, R]):
                 futures.append(self.submit(*row, **kwargs))  # noqa: PERF401
         except BaseException:
             for future in futures:  # the caller does not get them
-                future.stop()
+                if isinstance(future, StandardFuture):
+                    future.stop()  # type: ignore[attr-defined]
             raise
         return futures
 
@@ -104,13 +108,21 @@ class Task(Generic[P, T, R]):
         return Task(self._function, self._options | unused | options)
 
     def _submit_all(self, arguments: Arguments) -> "list[Future[R]]":
+        function: Callable[..., Any] = self._function
+        if running.job is not None:
+            options = pool_options(self._options)
+            return [running.job.submit(function, options, self._retry_on, *both) for both in arguments]
         from tiflow.spec.python.calls import call_with_retries
 
-        function: Callable[..., Any] = self._function
-        if self._options.get("retries"):
-            retry_on = self._options.get("retry_on")
-            function = functools.partial(call_with_retries, function, Exception if retry_on is None else retry_on)
+        if self._retry_on:
+            function = functools.partial(call_with_retries, function, self._retry_on)
         return self._send(function, arguments)
+
+    @property
+    def _retry_on(self) -> Any:
+        """The exceptions that are retried, as after `except`."""
+        retry_on = self._options.get("retry_on")
+        return () if not self._options.get("retries") else Exception if retry_on is None else retry_on
 
     def _send(self, function: Callable[..., Any], arguments: Arguments) -> list[Any]:
         from tiflow.client.connection import current
@@ -139,11 +151,25 @@ class _Decorator:
         return cast("Task[..., Any, Any]", wrapper)
 
 
+def _call_as_step(task: Task[..., Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if not inspect.iscoroutinefunction(task._function):
+        return running.job.call(task._function, pool_options(task._options), task._retry_on, args, kwargs)
+
+    async def result() -> Any:
+        return task.submit(*args, **kwargs).result()
+
+    return result()
+
+
 def _wrap(function: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
+        if running.job is not None:
+            return call.submit.__self__(*args, **kwargs)  # type: ignore[attr-defined]
         return function(*args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
+        if running.job is not None:
+            return call_async.submit(*args, **kwargs).result()  # type: ignore[attr-defined]
         return await function(*args, **kwargs)
 
     return call_async if inspect.iscoroutinefunction(function) else call

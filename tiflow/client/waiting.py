@@ -5,9 +5,11 @@ from collections.abc import Generator, Iterable
 from concurrent import futures as standard
 from concurrent.futures import Future
 from contextlib import closing
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
+from tiflow.client.durable import futures as steps
 from tiflow.client.progress_bar import ProgressBar, hidden
+from tiflow.spec.python import running
 
 T = TypeVar("T")
 
@@ -22,6 +24,9 @@ def as_completed(
         timeout: Time limit in seconds for all of them, after which TimeoutError is raised.
         progress: Show a progress bar on stderr, if that is a terminal.
     """
+    if running.job is not None:
+        yield from cast("Any", steps.as_completed(futures, timeout))
+        return
     waiting = set(_checked(futures))
     total, failed, ended = len(waiting), 0, standard.as_completed(waiting, timeout)
     del waiting  # so that each result is freed when the caller is done with it
@@ -35,6 +40,15 @@ def as_completed(
             bar.show(count, total, f"{count} of {total} calls" + f", {failed} failed" * bool(failed))
             with hidden():  # the caller may print
                 yield future
+
+
+def wait(
+    futures: Iterable[Future[T]], timeout: float | None = None, return_when: str = standard.ALL_COMPLETED
+) -> "standard._base.DoneAndNotDoneFutures[T]":
+    """Wait for futures like `concurrent.futures.wait`, also in a durable job."""
+    if running.job is not None:
+        return cast("standard._base.DoneAndNotDoneFutures[T]", steps.wait(futures, timeout, return_when))
+    return standard.wait(futures, timeout, return_when)
 
 
 @overload
@@ -55,6 +69,8 @@ def gather(
 
     The other arguments are those of `as_completed`. In a coroutine, use `await asyncio.gather(*futures)`.
     """
+    if running.job is not None:
+        return steps.gather(futures, timeout, return_exceptions=return_exceptions)
     ordered = _checked(futures)
     with closing(as_completed(ordered, timeout, progress=progress)) as ended:
         for future in ended:

@@ -256,12 +256,15 @@ class Agent:
             self._advance(batch, 1, run_us, now)
         return actions
 
-    def stopped(self, slot: int, number: int, run_us: int, now: float, **used: Unpack[Used]) -> list[Action]:
-        """Record that the next task of the batch was stopped; its worker process exits, too."""
+    def stopped(
+        self, slot: int, number: int, run_us: int, now: float, *, leaves: bool = False, **used: Unpack[Used]
+    ) -> list[Action]:
+        """Record that the next task of the batch was stopped; its worker process exits, too. `leaves`: it has stopped
+        by itself, to continue in another attempt."""
         actions = self._check_lease(now)
         batch = self._batch_in(slot, number)
         if batch is not None:
-            kind, error = _outcome(batch, "stopped")
+            kind, error = ("released", "") if leaves and not batch.reason else _outcome(batch, "stopped")
             self._report(batch, batch.next, batch.next + 1, kind, error=error, run_us=run_us, **used)
             self._record(batch, 1, kind, run_us, used, error)
             self._advance(batch, 1, run_us, now)

@@ -15,12 +15,14 @@ from tiflow.exec.pages import Pages
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
 from tiflow.spec.model import Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
-from tiflow.spec.python import hints, last_resort
+from tiflow.spec.python import hints, last_resort, modules, packing
 from tiflow.spec.python.encoding import encode_plain
-from tiflow.spec.python.running import importing, run
+from tiflow.spec.python.running import Attempt, Process, importing, run
 
 if TYPE_CHECKING:
     from tiflow.exec.calls import Calls
+
+DURABLE = "tiflow.client.durable.entry:run_task"
 
 _decode = msgpack.Decoder().decode
 
@@ -41,6 +43,7 @@ class Batch(Struct, array_like=True, frozen=True):
     blob_dir: str = ""  #: see `Assignment`
     reserve_bytes: int = 0  #: see `Assignment`
     failures: int = 0  #: see `Assignment`
+    project: str = ""
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -50,7 +53,9 @@ class Batch(Struct, array_like=True, frozen=True):
 class Functions:
     """Finds and caches the functions of tasks. The cache needs no limit: the process serves a single job."""
 
-    def __init__(self) -> None:
+    def __init__(self, process: Process | None = None) -> None:
+        self._process = process
+        self._has_modules = False
         self._path: tuple[str, ...] = ()
         self._blob_dir = ""
         self._pages = Pages()
@@ -75,10 +80,23 @@ class Functions:
             item = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
             item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
+        if work.durable:
+            return self._durable(batch, work, item)
         if work.pickled:
             return _result, self._pickle_loader().function(work, item)
         function = self._found.get(work.function) or self._find(work.function)
         return _result, (function, self._pickle_loader().item(work, item) if type(item) is msgpack.Ext else item)
+
+    def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
+        """The part of the client that replays jobs is called like a function of the user."""
+        if work.modules and not self._has_modules:
+            packed = work.modules
+            modules.install(packed if isinstance(packed, bytes) else packing.read_file(batch.blob_dir, packed))
+            self._has_modules = True
+        function = self._pickle_loader().function(work, None)[0] if work.pickled else self._find(work.function)
+        mask = batch.mask if batch.spec.secrets else None
+        attempt = Attempt(batch.spec, batch.attempt, batch.failures, batch.project, batch.blob_dir, mask)
+        return self._find(DURABLE), (self._process, attempt, function, item)
 
     def _pickle_loader(self) -> "Calls":
         if self._calls is None:

@@ -21,6 +21,7 @@ If a command exits on its own, the rest of its process group gets the grace peri
 
 import fcntl
 import gc
+import importlib
 import itertools
 import json
 import math
@@ -553,6 +554,7 @@ def main() -> None:
     import tiflow.exec.helpers
     import tiflow.exec.worker  # once, not in each worker process
 
+    importlib.import_module(tiflow.exec.functions.DURABLE.partition(":")[0])  # also has the decorators of tasks
     for _ in range(WARM_UPS):
         tiflow.exec.worker.warm_up()
     gc.collect()

@@ -81,6 +81,7 @@ class Runner:
         self._workers = Workers(
             guardian, settings, self.recent_output, boxes, agent.slots, self._collect_results, self._release_child
         )
+        self.step_calls = self._workers.step_calls
         self._without_workers = True  #: whether none was forked since the start, or since all were killed
         self._commands: dict[int, CommandSlot] = {}  #: by slot
         self._by_token: dict[str, int] = {}  #: token → slot, of commands that have not been reported as ended
@@ -424,7 +425,7 @@ class Runner:
                 results, run_us, cpu_us, memory_bytes = [], 0, 0, 0
             used = Used(cpu_us=end.cpu_us, memory_bytes=end.memory_bytes)
             if end.stopped:
-                actions += self.agent.stopped(slot, run.number, end.run_us, now(), **used)
+                actions += self.agent.stopped(slot, run.number, end.run_us, now(), leaves=end.leaves, **used)
             else:
                 actions += self.agent.failed(slot, run.number, end.error, end.final, end.run_us, now(), **used)
                 self._log_failure(run, end.error)

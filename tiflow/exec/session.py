@@ -156,6 +156,7 @@ class Session:
         self.is_open = False  #: whether a leader has welcomed the current stream
         self._sent_unhealthy = ""
         runner.on_change, runner.members.on_report = self._on_change, self._wake.set
+        runner.step_calls.on_call = self._wake.set
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
@@ -394,6 +395,7 @@ class Session:
         }
         self._runner.members.masters.follow(address, self._masters)
         self._runner.members.resend_all()
+        self._runner.step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
         self._runner.set_final_report(
@@ -437,6 +439,9 @@ class Session:
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
+            while self._runner.step_calls.has_unsent:
+                for calls in self._runner.step_calls.take_messages():
+                    await stream.write(pb.ExecutorMessage(step_calls=calls))
             outbox = self._agent.outbox
             # also before the end of a member is reported: the leader ignores later reports
             if members.has_unsent and (now() >= status_at or outbox.sendable):
@@ -533,6 +538,8 @@ class Session:
                 self._check_term(message.blocked.term)
                 blocked = [(task.placement, task.index) for task in message.blocked.tasks]
                 self._runner.do(self._agent.block(blocked, now()))
+            case "step_answer":
+                self._runner.step_calls.answer(message.step_answer)
             case "events_ack":
                 self._agent.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)

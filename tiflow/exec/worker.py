@@ -1,7 +1,8 @@
 """A worker process: it is forked from the guardian and runs batches of `python` tasks of one job.
 
 Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
-is lost when a task crashes the process. A byte on the socket notifies the agent.
+is lost when a task crashes the process. A byte on the socket notifies the agent. Durable jobs also send their
+requests to the leader through the socket, and read the replies.
 """
 
 import faulthandler
@@ -15,7 +16,7 @@ import threading
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Never, TypeAlias
 
 from msgspec import Meta, Struct, convert, msgpack
 from msgspec.structs import replace
@@ -63,6 +64,7 @@ WORDS = 16
 ENDS_AT = WORDS * 8
 
 LENGTH = struct.Struct("<I")
+ASK = b"?"  #: comes before the length of a request
 
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
@@ -104,6 +106,7 @@ class End(Struct, array_like=True, frozen=True):
     stopped: bool = False  #: whether the agent stopped the task
     cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
     memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
+    leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
 
 
 _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
@@ -157,9 +160,7 @@ def serve(fd: int, memory_fd: int, settings: Settings) -> None:
     waiting.register(fd, select.POLLIN)
     if not waiting.poll(0):
         warm_up()
-    stream = open(fd, "rb", closefd=False)  # noqa: SIM115
-    while not worker.stopped and (head := stream.read(LENGTH.size)):
-        body = stream.read(LENGTH.unpack(head)[0])
+    while not worker.stopped and (body := worker.receive()):
         worker.run(_decode_batch(body))
     exit_process(join_threads=not worker.stopped)
 
@@ -188,14 +189,16 @@ class Worker:
         self._tasks = 0
         self._rss_before = 0  #: resident memory after the first batch, in bytes
         self._fd = fd  #: socket to the agent; -1 in children of tasks
+        self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
         self._memory = memory
         self._words = memoryview(memory)[:ENDS_AT].cast("Q")
         self._keeper = settings.keeper(settings.box)
-        self._functions = Functions()
+        self._functions = Functions(self)
         self._streams = Streams(self._words)
         self._files = unfinished.Files()
         #: whether a task was stopped; then the process exits, with the task's threads and children
         self.stopped = False
+        self.unwinds = True  #: see `running.Process`
         self._pid = os.getpid()
         self._number = 0  #: number of the current batch
         self._stoppable = False  #: whether a task is running
@@ -221,6 +224,39 @@ class Worker:
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
+
+    def receive(self) -> bytes:
+        """Return the next message of the agent; b"": there are no more."""
+        head = self._stream.read(LENGTH.size)
+        return self._stream.read(LENGTH.unpack(head)[0]) if len(head) == LENGTH.size else b""
+
+    def ask(self, request: bytes) -> bytes:
+        """See `running.Process`."""
+        if self._fd < 0:
+            raise RuntimeError("a child process of a durable job cannot take steps")
+        self._streams.flush()  # the process may not get any further
+        data = memoryview(ASK + LENGTH.pack(len(request)) + request)
+        while data:
+            data = data[os.write(self._fd, data) :]
+        return self.receive() or self.leave()
+
+    def leave(self, error: str = "") -> Never:
+        """See `running.Process`."""
+        self._stoppable = False
+        try:
+            if error:
+                self._streams.write_error(f"tiflow: {error}\n")
+            self._streams.flush()
+            words, run_us = self._words, (boot_ns() - self._words[STARTED_NS]) // 1_000
+            is_failed = bool(error)
+            end = _encode(End(None, run_us, cut(error), is_failed, not is_failed, *self._meter.read(), not is_failed))
+            count, size = divmod(words[FILLED], 1 << 32)
+            self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
+            words[FILLED] = count + 1 << 32 | size + len(end)
+            words[RECYCLE], words[DONE] = True, self._number
+            os.write(self._fd, b".")
+        finally:
+            os._exit(0)
 
     def preload(self) -> None:
         """Import the configured modules. Errors are logged in workers.log."""
@@ -339,6 +375,8 @@ class Worker:
             os.kill(os.getpid(), signal.SIGTERM)
         elif self._stoppable and not self.stopped and self._words[STOP] >= self._number:
             self.stopped = True
+            if not self.unwinds:
+                self.leave()
             raise TaskStopped
         # else the signal is late, or a supervisor has signaled all processes of a service: ignore it
 

@@ -29,10 +29,12 @@ from tiflow.exec.guardian_client import GuardianClient
 from tiflow.exec.last_line import LastLine
 from tiflow.exec.mask import Mask
 from tiflow.exec.recent_output import RecentOutput
+from tiflow.exec.step_calls import StepCalls
 from tiflow.exec.worker import Settings
 from tiflow.files import memory_file
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Call, Limits, Python
+from tiflow.spec.steps import REQUEST_BYTES_MAX
 
 REFILL_S = 0.004  #: delay between starting a batch and forking clean processes, which would slow down short tasks
 #: While jobs come less than RUSH_S apart, there are RUSH_EXTRA more clean processes: a new one is not ready in time.
@@ -40,6 +42,7 @@ RUSH_S, RUSH_EXTRA = 0.03, 2
 WORKERS_PER_SLOT = 2  #: busy and idle processes per slot, so that two jobs can alternate in a slot
 FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
+RECEIVE_BYTES = 1 << 16
 IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
 
 #: job uid, sys.path, limits, directory, variables, files: only tasks with the same key share a worker process
@@ -61,7 +64,11 @@ class WorkerProcess:
         recent: RecentOutput,
         boxes: Boxes,
         on_ends: Callable[["WorkerProcess"], None],
+        step_calls: StepCalls,
     ) -> None:
+        self._step_calls = step_calls
+        self._received = bytearray()  #: the beginning of a request of a durable job
+        self._call_id = 0  #: of its last request
         self.box, self._boxes = boxes.take(token), boxes
         self._batch_fd = -1  #: see `salvage.record`
         self._keeping: deque[Future[list[worker.End]]] = deque()  #: Ends whose output files are being moved
@@ -144,8 +151,12 @@ class WorkerProcess:
                 assignment.blob_dir,
                 assignment.reserve_bytes,
                 assignment.failures,
+                assignment.project,
             )
         )
+        self._send(body)
+
+    def _send(self, body: bytes) -> None:
         data = worker.LENGTH.pack(len(body)) + body
         try:
             sent = self.sock.send(data)
@@ -298,6 +309,8 @@ class WorkerProcess:
 
     def end_batch(self) -> None:
         self._close_logs()
+        self._step_calls.forget(self._call_id)
+        self._received.clear()
         self.run = None
 
     def note(self, text: str) -> None:
@@ -319,6 +332,7 @@ class WorkerProcess:
             loop.remove_reader(fd)
             os.close(fd)
         self._close_logs()
+        self._step_calls.forget(self._call_id)
         loop.remove_reader(self.sock)
         if self._sending is not None:
             self._sending.cancel()
@@ -331,15 +345,35 @@ class WorkerProcess:
 
     def _on_notification(self) -> None:
         try:
-            gone = not self.sock.recv(4096)
+            data = self.sock.recv(RECEIVE_BYTES)
         except BlockingIOError:
             return
         except ConnectionError:
-            gone = True
-        if gone:  # the guardian reports the reason
+            data = b""
+        if not data:  # the guardian reports the reason
             asyncio.get_running_loop().remove_reader(self.sock)
-        else:
+        elif not (self._received or worker.ASK in data) or self._take_request(data):
             self._on_ends(self)
+
+    def _take_request(self, data: bytes) -> bool:
+        """Pass on a request if it is complete. Return whether there was a notification before it."""
+        is_notified = not self._received and data[:1] != worker.ASK
+        self._received += data[data.index(worker.ASK) :] if is_notified else data
+        start = len(worker.ASK) + worker.LENGTH.size
+        if len(self._received) < start:
+            return is_notified
+        (size,) = worker.LENGTH.unpack_from(self._received, len(worker.ASK))
+        run, position = self.run, self.position()
+        if run and position and size <= REQUEST_BYTES_MAX and getattr(run.assignment.spec.work, "durable", False):
+            if len(self._received) < start + size:
+                return is_notified
+            self._step_calls.forget(self._call_id)
+            request, index = bytes(self._received[start : start + size]), position[0]
+            if run.start <= index < run.stop:  # a task may have overwritten it
+                self._call_id = self._step_calls.ask(run.assignment.placement, index, request, self._send)
+        has_more = bool(len(self._received) != start + size)
+        self._received.clear()
+        return is_notified or has_more
 
 
 class Workers:
@@ -356,6 +390,7 @@ class Workers:
         on_ends: Callable[[int], None],
         on_done: Callable[[str], None],
     ) -> None:
+        self.step_calls = StepCalls()
         self.busy: dict[int, WorkerProcess] = {}  #: by slot
         self._guardian = guardian
         self._boxes = boxes
@@ -423,7 +458,9 @@ class Workers:
     def _fork(self, *, preloads: bool = True, gid: int = 0) -> WorkerProcess:
         self.forked += 1
         token = f"w{self.forked}"
-        process = WorkerProcess(token, self._settings, self._recent, self._boxes, self._on_notification)
+        process = WorkerProcess(
+            token, self._settings, self._recent, self._boxes, self._on_notification, self.step_calls
+        )
         process.box.gid = gid
         self._guardian.start_worker(token, process.box, process.child_fds, preloads=preloads)
         process.close_child_fds()

@@ -6,6 +6,7 @@ state, proposes the commands that are due, and dispatches what was committed. A 
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 
 import structlog
@@ -16,6 +17,7 @@ from tiflow.errors import (
     FailedPrecondition,
     Internal,
     NoSpace,
+    NotFound,
     OutcomeUnknown,
     Rejected,
     TiflowError,
@@ -40,6 +42,7 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.rebalancing import Rebalancing
 from tiflow.master.result_limit import limit_results
 from tiflow.master.session import Session, revoked_tasks
+from tiflow.master.steps import StepRequests
 from tiflow.master.traces import Traces
 from tiflow.master.turns import Turns
 from tiflow.master.waits import Waits
@@ -51,6 +54,7 @@ from tiflow.rpc.channels import Channels
 from tiflow.sched.admission import LIMITS
 from tiflow.sched.commands import (
     FORMAT,
+    CancelJob,
     CloseGroups,
     ExpireExecutor,
     ExpireJob,
@@ -60,7 +64,7 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.duties import due, next_due_ms, recalled
+from tiflow.sched.duties import due, due_timers, next_due_ms, recalled
 from tiflow.sched.executors import copy_error
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import Executor
@@ -150,6 +154,8 @@ class Leader:
         )
         self.rebalancing = Rebalancing(machine, proposer, self.placing, self.orders)
         self.members = MemberTracker(term, machine, self.sessions, self._faults.fail_job)
+        self.steps = StepRequests(machine, proposer, self.watchers, project_share, self._spawn, self.wake)
+        self._trusts_clock = trusts_clock
         self.items = ItemReader(machine, self.sessions, channels)
         self._firing = Firing(machine, proposer, self.items, trusts_clock, self._spawn, self.wake, project_share)
 
@@ -214,6 +220,8 @@ class Leader:
                 except Internal as error:  # the next round retries it; continue with the others
                     log.error("command_failed", command=command, reason=str(error))
             await self._firing.fire_due()
+            if state.steps.timers and self._trusts_clock() and (timers := due_timers(state, self.wall_ms())):
+                await self._proposer.propose_internal(timers)
             await self._set_limits(state)
             await self._mark_state(loop.time())
             self.orders.send_ended_jobs()
@@ -247,6 +255,10 @@ class Leader:
             waits.append((due_ms - now_ms) / 1_000)
         if (fire_ms := self._firing.next_in_ms()) is not None:
             waits.append(fire_ms / 1_000)
+        if (timers := self._machine.state.steps.timers) and self._trusts_clock():
+            waits.append((timers[0][0] - self.wall_ms()) / 1_000)
+        if self._machine.state.orphans:
+            waits.append(0.0)
         if (delay_ms := self._placement_delay_ms(now_ms)) > 0:
             waits.append(delay_ms / 1_000)
         await self._wake.wait(max(min(waits), WAIT_MIN_S))
@@ -277,6 +289,9 @@ class Leader:
         elif isinstance(command, ExpireJob):
             if reason := await self._proposer.propose_internal(command):
                 log.info("job_failed", uid=command.uid, reason=reason)
+        elif isinstance(command, CancelJob):
+            with suppress(NotFound):  # it has ended and was deleted meanwhile
+                await self._proposer.propose_internal(command)
         else:
             raise AssertionError(f"unknown duty {command!r}")
 
@@ -480,6 +495,8 @@ class Leader:
                 task = self._spawn(self._process_events(session, message.events))
                 pending.add(task)
                 task.add_done_callback(pending.discard)
+            elif kind == "step_calls":
+                self.steps.take(session, message.step_calls.calls)
             elif kind == "report":
                 self.members.take_report(session, message.report)
             elif kind == "draining":

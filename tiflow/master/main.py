@@ -329,6 +329,7 @@ class _Master:
         leader.blobs = Keeper(
             leader, lambda: self.machine.state, self.config.data, self.addresses, self.channels, ticket
         )
+        leader.steps.retry, leader.steps.with_retry_policy = self.service.retry, self.service.with_retry_policy
         leader.placing.holders = leader.blobs.catalog.holders
         self.service.set_leader(leader, archive)
         tasks = [asyncio.create_task(leader.run()), asyncio.create_task(self.storage.lead(archive))]

@@ -20,12 +20,12 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.access import missing_secret, secret_sources
 from tiflow.sched.duties import recalled
 from tiflow.sched.machine import Machine
-from tiflow.sched.model import Deleted, Job, Placement, group_spec
+from tiflow.sched.model import Deleted, Group, Job, Placement, group_spec
 from tiflow.sched.state import State
 from tiflow.sched.tasks import blocked_tasks
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.items import items_slice
-from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
 
 DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
 CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
@@ -243,6 +243,8 @@ def assignment(
     if job.spec.framework:
         master = job.spec.groups[0]  # workers have its files
         spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
+    if group.steps:
+        spec = _with_code_and_inputs(state, job, group, placement)
     if spec.attachments:
         needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
         spec = replace(spec, attachments=needed)
@@ -267,6 +269,18 @@ def assignment(
     if placement.left != full:
         message.left = placement.left.to_bytes((full.bit_length() + 7) // 8, "little")
     return message
+
+
+def _with_code_and_inputs(state: State, job: Job, group: Group, placement: Placement) -> GroupSpec:
+    """Steps have the code of their job master, and their executor fetches the large outcomes that they need."""
+    spec, code, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
+    assert isinstance(spec.work, Python)
+    assert isinstance(code, Python)
+    numbers = group.steps[placement.start : placement.stop] if steps.blobs else ()
+    needs = (need for number in numbers for need in steps.steps[number].spec.needs)
+    inputs = map(Attachment, dict.fromkeys(filter(None, map(steps.blobs.get, needs))))
+    work = replace(spec.work, main=code.main, modules=code.modules)
+    return replace(spec, work=work, attachments=(*spec.attachments, *inputs))
 
 
 _encode = msgpack.Encoder().encode

@@ -16,9 +16,11 @@ from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
 from tiflow.master.proposer import Proposer
+from tiflow.master.schedules import find_schedule
 from tiflow.master.session import preparations
 from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
+from tiflow.master.steps import step_page
 from tiflow.master.task_list import get_grid
 from tiflow.master.views import check_task, data_bytes, first_error, job_info, last_failure
 from tiflow.master.wait_reasons import Reason, WaitReasons
@@ -36,6 +38,7 @@ from tiflow.sched.commands import (
     RerunLost,
     ResumeJob,
     RetryTasks,
+    SendSignal,
     SubmitJob,
     UpdateJob,
 )
@@ -45,11 +48,14 @@ from tiflow.sched.jobs import Submitted, id_is_taken, new_groups, runs_again
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import ArchivedJob, FollowUp, Group, Job, Story, job_state
 from tiflow.sched.pools import revoked_ranges
+from tiflow.sched.step_retry import repeated_steps
+from tiflow.sched.steps import end_of
 from tiflow.sched.story import steps_of, steps_of_task
 from tiflow.security.principal import Caller
 from tiflow.spec.follow_ups import all_groups, changed
-from tiflow.spec.model import GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
+from tiflow.spec.model import DURABLE_RETRY, GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
 from tiflow.spec.rules import Length, is_generated_id
+from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
     EventPage,
     Explanation,
@@ -73,7 +79,7 @@ class Service(StateReader):
     def __init__(self, name: str, raft: RaftNode, machine: Machine, proposer: Proposer, retry: RetryPolicy) -> None:
         super().__init__(name, raft, machine)
         self._proposer = proposer
-        self._retry = retry
+        self.retry = retry
         self._submitting = 0
         self._reasons = WaitReasons()
 
@@ -103,7 +109,7 @@ class Service(StateReader):
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
         _, job = await self.find(await self.read(), request.id)
-        if job.spec.open and not job.spec.framework:
+        if job.spec.is_pool:
             raise FailedPrecondition(f"job {job.id} is a pool, whose calls come from its program; run that again")
         self._check_stored(job)
         spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
@@ -146,7 +152,7 @@ class Service(StateReader):
 
     def _with_own_retry_policy(self, spec: JobSpec) -> JobSpec:
         Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
-        defaults = MEMBER_RETRY if spec.framework else self._retry
+        defaults = MEMBER_RETRY if spec.framework else DURABLE_RETRY if spec.durable else self.retry
         groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
         return replace(spec, groups=tuple(groups))
 
@@ -175,7 +181,7 @@ class Service(StateReader):
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
-        if not (job.spec.framework and error):  # the error of the job master is sufficient
+        if not (job.spec.open and not job.spec.is_pool and error):  # the error of the job master is sufficient
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
         leader = self.reading_leader
@@ -267,9 +273,19 @@ class Service(StateReader):
         job = (await self.find(await self.read(), request.id, uid))[1]
         if job.retry_token != request.token:
             self._check_stored(job)
+            if job.spec.durable and job.ended_at_ms and not job.parent:
+                await self._unarchive_with_children(job)
         return await self.run_again(
             RetryTasks(request.id, request.token, uid, group=request.group, tasks=request.tasks, by=caller.name)
         )
+
+    async def _unarchive_with_children(self, job: Job) -> None:
+        """A retry of a durable job continues its children in the same command."""
+        jobs = [(job.id, job.uid)]
+        for id, uid in jobs if self.archive else ():
+            assert self.archive is not None
+            await self.archive.unarchive(id, uid)
+            jobs += [(step.child_id, step.child_uid) for step in repeated_steps(self.state, uid) if step.child_uid]
 
     async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
         """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""
@@ -351,12 +367,45 @@ class Service(StateReader):
         """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
         return self._leader.members.samples() if self._leader is not None else ()
 
+    # ---- durable jobs
+
+    async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
+        leader, uid = self.leader, request.uid or caller.job_uid
+        try:
+            await self._proposer.propose(SendSignal(request.id, uid, request.token, request.name, request.data))
+        except NotFound:
+            state, job = await self.find(await self.read(), request.id, uid)  # it may be archived
+            if request.token not in state.steps.of(job.uid).signals:
+                raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended") from None
+        leader.wake()
+
+    async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
+        state, job = await self.find(await self.read(), request.id, request.uid)
+        if not job.spec.durable:
+            raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.job")
+        if request.only_end:
+            return StepPage(tuple(filter(None, [end_of(state, job.uid)])))
+        return step_page(state.steps.of(job.uid), request.start, request.limit)
+
+    async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
+        spec = find_schedule(await self.read(), request.name).spec
+        if not spec.durable:
+            raise FailedPrecondition(
+                f"{request.name} is not a function of @tiflow.job; use `tiflow schedule trigger`"
+            )
+        master = spec.groups[0]
+        attachments = (*(one for one in master.attachments if not one.stop), *request.attachments)
+        spec = replace(
+            spec, id=request.new_id, groups=(replace(master, items=request.items, attachments=attachments),)
+        )
+        return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
+
     # ---- open jobs
 
     async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
         uid, drop = request.uid, request.drop
         self.record_wait(request.waiter, uid)
-        group = replace(request.group, retry=request.group.retry.with_defaults(self._retry))
+        group = replace(request.group, retry=request.group.retry.with_defaults(self.retry))
         command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
         leader = self.leader
         leader.placing.place_new(self.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])

@@ -113,4 +113,4 @@ def _has_unfinished_tasks(state: State, uid: int) -> bool:
     job = state.job_of(uid)
     if job is None or job.ended_at_ms:
         return False
-    return not job.spec.open or job.paused or uid in state.of_job or uid in state.waiting
+    return not job.spec.open or job.spec.durable or job.paused or uid in state.of_job or uid in state.waiting

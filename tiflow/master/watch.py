@@ -70,7 +70,11 @@ class Watch:
         """Wait until the state is no older than the request."""
         reader = self._reader
         start, job = reader.begin_read(), reader.state.job_of(self._uid)
-        if job is not None and not job.spec.open and reader.leader.wall_ms() - job.submitted_at_ms < NEW_JOB_MS:
+        if (
+            job is not None
+            and not (job.spec.is_pool or job.spec.framework)
+            and reader.leader.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
+        ):
             await reader.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
         if not self._uncommitted:
             await reader.read(start)

@@ -37,9 +37,10 @@ from tiflow.spec.decoders import decoder
 from tiflow.spec.diagnosis import HostInfo
 from tiflow.spec.events import EventBatch
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import DEFAULT_PROJECT, POOL_GROUPS_MAX, Attachment, GroupSpec, JobSpec, Millis
 from tiflow.spec.overview import ClusterOverview, Overview
 from tiflow.spec.record import Record, share_defaults
+from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
     Checkpoint,
     ClusterInfo,
@@ -111,6 +112,34 @@ class CloneJob(Request[JobInfo], frozen=True):
     new_id: Text
     token: Text
     token_at_ms: AtMs
+
+
+class StartJob(Request[JobInfo], frozen=True):
+    """Submit the durable job of a schedule with other arguments. It is not one of the schedule's runs."""
+
+    name: Text
+    new_id: Text
+    items: tuple[bytes]
+    token: Text
+    token_at_ms: AtMs
+    attachments: Annotated[tuple[Attachment, ...], Meta(max_length=1)] = ()
+
+
+class SendSignal(Request[None], frozen=True):
+    id: Text
+    name: Text
+    data: bytes  #: as `calls.encode` returns it
+    token: Text
+    uid: Count = 0
+
+
+class ListSteps(Request[StepPage], frozen=True):
+    reads = True
+    id: Text
+    uid: Count = 0
+    start: Count = 0  #: lowest number
+    limit: Annotated[int, Meta(ge=1, le=1 << 53)] = 1_000
+    only_end: bool = False  #: only the outcome of the job, if it has recorded one
 
 
 class CheckJob(Request[JobInfo], frozen=True):

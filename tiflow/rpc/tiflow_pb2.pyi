@@ -28,7 +28,7 @@ class ReadItemsReply(_message.Message):
     def __init__(self, items: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ExecutorMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "events", "goodbye", "draining", "kept", "held", "report")
+    __slots__ = ("hello", "heartbeat", "events", "goodbye", "draining", "kept", "held", "report", "step_calls")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
@@ -37,6 +37,7 @@ class ExecutorMessage(_message.Message):
     KEPT_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
+    STEP_CALLS_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     heartbeat: Heartbeat
     events: Events
@@ -45,7 +46,8 @@ class ExecutorMessage(_message.Message):
     kept: Kept
     held: Held
     report: Report
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ...) -> None: ...
+    step_calls: StepCalls
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., report: _Optional[_Union[Report, _Mapping]] = ..., step_calls: _Optional[_Union[StepCalls, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "reads_more", "key", "machine")
@@ -215,8 +217,34 @@ class Sample(_message.Message):
     kind: str
     def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ..., labels: _Optional[_Mapping[str, str]] = ..., kind: _Optional[str] = ...) -> None: ...
 
+class StepCalls(_message.Message):
+    __slots__ = ("calls",)
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    calls: _containers.RepeatedCompositeFieldContainer[StepCall]
+    def __init__(self, calls: _Optional[_Iterable[_Union[StepCall, _Mapping]]] = ...) -> None: ...
+
+class StepCall(_message.Message):
+    __slots__ = ("id", "placement", "index", "request")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    placement: int
+    index: int
+    request: bytes
+    def __init__(self, id: _Optional[int] = ..., placement: _Optional[int] = ..., index: _Optional[int] = ..., request: _Optional[bytes] = ...) -> None: ...
+
+class StepAnswer(_message.Message):
+    __slots__ = ("id", "reply")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    REPLY_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    reply: bytes
+    def __init__(self, id: _Optional[int] = ..., reply: _Optional[bytes] = ...) -> None: ...
+
 class LeaderMessage(_message.Message):
-    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "members", "ended", "blocked", "access", "more")
+    __slots__ = ("welcome", "assignments", "revoke", "events_ack", "lease_grant", "expired", "redirect", "refused", "deleted", "members", "ended", "blocked", "step_answer", "access", "more")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
@@ -229,6 +257,7 @@ class LeaderMessage(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    STEP_ANSWER_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
@@ -243,9 +272,10 @@ class LeaderMessage(_message.Message):
     members: Members
     ended: Ended
     blocked: Blocked
+    step_answer: StepAnswer
     access: Access
     more: _containers.RepeatedCompositeFieldContainer[LeaderMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("job_uid", "whole", "members", "placement", "term", "more")

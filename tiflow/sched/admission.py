@@ -30,11 +30,13 @@ from tiflow.sched.commands import (
     FireSchedule,
     PruneJobs,
     PutSchedule,
+    RecordSteps,
     RegisterExecutor,
     RestoreJob,
     RetryTasks,
     RevokeCertificates,
     RevokeToken,
+    SendSignal,
     SetHold,
     SetProject,
     SetStorage,
@@ -57,6 +59,7 @@ from tiflow.spec.model import ERROR_CHARS_MAX, LABEL_CHARS_MAX, MASTER_GROUP, Fr
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
 from tiflow.spec.rules import Length, check_fields, check_id
+from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
 #: limits of this release; its leader writes them into the state
@@ -100,6 +103,8 @@ def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | No
             return spec
         case AddGroup(group=group) | StartWorkers(group=group) | UpdateJob(master=group):
             return group
+        case RecordSteps():
+            return command.group or command.child
         case AskOnce():
             return spec_to_check(state, command.command)
         case FireSchedule() | TriggerSchedule() if command.name in state.schedules:
@@ -175,6 +180,8 @@ def _restore_job(_state: State, command: RestoreJob) -> RestoreJob:
 def _add_group(state: State, command: AddGroup) -> AddGroup:
     if isinstance(command.group.work, Framework):
         raise InvalidField("type", "only the job master of a framework job can start workers")
+    if getattr(command.group.work, "durable", False):
+        raise InvalidField("durable", "only the function of a durable job can start steps")
     if command.group.secrets and (job := state.job_of(command.uid)) is not None:
         secrets_of(state, job.spec.project, command.group.secrets.values())
     return replace(command, spec_bytes=_check_added(command.group))
@@ -201,6 +208,37 @@ def _start_workers(state: State, command: StartWorkers) -> StartWorkers:
     if isinstance(master, Framework) and not (isinstance(work, Framework) and work.kind and work.type == master.type):
         raise InvalidField("type", f"workers of this job must have the type {master.type} and a kind")
     return replace(command, spec_bytes=size)
+
+
+def _record_steps(state: State, command: RecordSteps) -> RecordSteps:
+    begin, group, child = command.begin, command.group, command.child
+    if (placement := state.placements.get(command.placement)) is None:
+        return RecordSteps(command.placement)  # `apply` ignores it
+    project, kinds = state.jobs[placement.job_id].spec.project, {spec.kind for spec in begin}
+    parts = [part for part in (command.outcome, group, child) if part is not None]
+    allowed = {CALL} if group else {JOB} if child else {CALL, JOB, END} if command.outcome else {SLEEP, SIGNAL}
+    if (
+        len(parts) > 1
+        or not kinds <= allowed
+        or len({spec.number for spec in begin}) != len(begin)
+        or (len(begin) != group.count if group else len(begin) > 1)
+        or (command.has_failed and len(begin) != 1)
+        or any(spec.wait_ms is not None for spec in begin if spec.kind not in (SLEEP, SIGNAL))
+        or any(spec.needs and not (group or command.outcome) for spec in begin)
+    ):
+        raise InvalidField("begin", "does not match the other fields; use the same release of tiflow everywhere")
+    if group is not None:
+        if not getattr(group.work, "durable", False) or group.name == MASTER_GROUP:
+            raise InvalidField("group", "must consist of steps")
+        if group.secrets:
+            secrets_of(state, project, group.secrets.values())
+        return replace(command, spec_bytes=_check_added(group))
+    if child is not None:
+        if not child.durable:
+            raise InvalidField("child", "must be a durable job")
+        _check_secrets(state, replace(child, project=project))
+        return replace(command, spec_bytes=_check_new(child))
+    return command
 
 
 def _ask_once(state: State, command: AskOnce) -> AskOnce:
@@ -265,6 +303,8 @@ _CHECKS: dict[type, Callable[[State, Any], Any]] = {
     DrainExecutor: _check_fields,
     FireSchedule: _fire_schedule,
     PutSchedule: _put_schedule,
+    RecordSteps: _record_steps,
+    SendSignal: _check_fields,
     RegisterExecutor: _register_executor,
     RestoreJob: _restore_job,
     RetryTasks: _check_fields,

@@ -20,8 +20,9 @@ from tiflow.sched.model import (
 from tiflow.sched.room import blocked_max, room_max
 from tiflow.sched.schedules import active_runs
 from tiflow.sched.state import State
-from tiflow.sched.views import results
+from tiflow.sched.views import results, task_state
 from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.steps import ANY
 
 _encode = msgpack.Encoder().encode
 
@@ -57,10 +58,12 @@ def _check_job(state: State, job: Job) -> None:
     assert job.added_bytes == sum(group.spec_bytes for group in groups), job
     assert job.dropped_failed + job.dropped_canceled <= job.dropped, job
     assert all(group.closed == job.closed for group in groups), job
-    if not job.closed:
+    if job.spec.durable:
+        _check_steps(state, job)
+    elif not job.closed:
         assert not decide(job, groups), f"{job.id}: a group is held, but its dependencies have ended"
     assert job.retries <= (job.spec.retries_max or 0), job
-    assert not job.done or (job.spec.framework and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
+    assert not job.done or (not job.spec.is_pool and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
     assert not job.done or not (job.cancel_requested or job.failure), job
     if job.spec.framework and not job.closed:
         assert not state.groups[job.uid, MASTER_GROUP].ended, job
@@ -76,6 +79,21 @@ def _check_job(state: State, job: Job) -> None:
     for _, result in results(state, job.uid, 0, job.result_rows):
         assert result.stop <= state.groups[job.uid, result.group].cursor, result
         assert result.start < result.stop, result
+
+
+def _check_steps(state: State, job: Job) -> None:
+    steps, master = state.steps.of(job.uid), state.groups[job.uid, MASTER_GROUP]
+    orders = [step.order for step in steps.steps.values()]
+    assert orders == sorted(set(orders)), job
+    assert master.held == bool(master.awaits), master
+    assert master.awaits in (0, ANY, *steps.open), master
+    assert job.closed or master.running or master.waiting, master
+    for step in steps.open_steps():
+        assert not step.needed or step.needed in steps.open or step.needed not in steps.steps, step
+        if step.group and not job.closed:
+            assert task_state(state, job, step.group, step.index)[0] in ("waiting", "placed", "running"), step
+        if step.child_uid and not job.closed:
+            assert not state.jobs[step.child_id].ended_at_ms, step
 
 
 def _check_group(state: State, group: Group) -> None:
@@ -94,13 +112,13 @@ def _check_group(state: State, group: Group) -> None:
             revoked |= ended.revoked << (chunk * CHUNK_TASKS)
     for placement in state.placements_of(group.uid):
         if placement.group == group.name:
-            assert not group.held, placement
+            assert group.awaits or not group.held, placement
             assert placement.attempt <= group.attempts, placement
             running = _joined(running, placement.left << placement.start)
             blocked += placement.blocked.bit_count()
     for index, retry in state.retries.get(key, {}).items():
         assert index == retry.index < retry.stop, retry
-        assert retry.attempt > 1, retry
+        assert retry.attempt > 1 or group.steps, retry
         assert len(set(retry.lost_on)) < state.limits.lost_executors_max, retry
         assert len(retry.lost_on) < state.limits.losses_max, retry
         retried = _joined(retried, ((1 << (retry.stop - index)) - 1) << index)
@@ -117,7 +135,10 @@ def _check_group(state: State, group: Group) -> None:
     if group.closed or group.was_skipped:
         assert not retried, group
     else:
-        placed = (1 << group.cursor) - 1
+        placed, steps = (1 << group.cursor) - 1, state.steps.of(group.uid).steps
+        for index, number in enumerate(group.steps):
+            if steps[number].needed:
+                retried, whole = retried | 1 << index, _joined(whole, 1 << index)
         assert whole & placed == placed, f"{key}: a task is missing"
         assert group.waiting == group.count - (whole & ~retried).bit_count(), group
 
@@ -196,8 +217,16 @@ def _check_indexes(state: State) -> None:
     fresh.now_ms = state.now_ms
     for table in ("jobs", "groups", "placements", "retries", "executors", "schedules", "results", "stories"):
         setattr(fresh, table, getattr(state, table))
+    for job_uid, job in state.steps.jobs.items():
+        for number, step in job.steps.items():
+            fresh.steps.write(job_uid, number, step)
+        for signal in job.signals.values():
+            fresh.steps.write_signal(job_uid, signal)
+    assert state.steps.jobs.keys() <= state.job_ids.keys()
     fresh.rebuild_indexes()
     for index in (
+        "steps",
+        "orphans",
         "job_ids",
         "summary",
         "summary_of",

@@ -27,11 +27,21 @@ from tiflow.sched.model import (
     ResultRow,
     Saved,
     Secret,
+    Signal,
     Story,
 )
-from tiflow.spec.model import CRON_CHARS_MAX, TIMEOUT_MS_MAX, TOKEN_CHARS_MAX, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import (
+    CRON_CHARS_MAX,
+    INLINE_BYTES_MAX,
+    TIMEOUT_MS_MAX,
+    TOKEN_CHARS_MAX,
+    GroupSpec,
+    JobSpec,
+    Millis,
+)
 from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
+from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
 FORMAT: Final = 5
@@ -450,6 +460,8 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     story: Story | None = None
     job: Job | None = None
     is_counted: bool = False  #: whether `State.archived_jobs` includes it
+    steps: Annotated[tuple[Step, ...], Since(5)] = ()
+    signals: Annotated[tuple[Signal, ...], Since(5)] = ()
 
 
 class RestoreJob(Record, frozen=True, tag=26):
@@ -572,6 +584,53 @@ class NoteBuild(Record, frozen=True, tag=54):
     executor: str  #: its name
 
 
+class RecordSteps(Record, frozen=True, tag=55):
+    """Begin or end steps of a durable job for one of its tasks; see `StepRequest`. Ignored unless the task is still
+    in the placement. Idempotent by the numbers of the steps: none begins or ends twice."""
+
+    since: ClassVar[int] = 5
+
+    placement: int
+    index: int = 0
+    begin: tuple[StepSpec, ...] = ()
+    outcome: Outcome | None = None
+    group: GroupSpec | None = None
+    has_failed: bool = False
+    child: JobSpec | None = None
+    spec_bytes: int = 0
+
+
+class SuspendJob(Record, frozen=True, tag=56):
+    """Place the job master of a durable job again only when a step has ended; see `StepRequest`. Idempotent. Ignored
+    if that has happened, or if the placement has ended."""
+
+    since: ClassVar[int] = 5
+
+    placement: int
+    awaits: int
+    after: int
+
+
+class SendSignal(Record, frozen=True, tag=57):
+    """Give a value to the next step of a durable job that waits for this name. Idempotent by `token`."""
+
+    since: ClassVar[int] = 5
+
+    job_id: str
+    uid: int
+    token: Token
+    name: Annotated[str, Length(1, NAME_CHARS_MAX)]
+    data: Annotated[bytes, Length(1, INLINE_BYTES_MAX)]
+
+
+class EndTimers(Record, frozen=True, tag=58):
+    """End steps of durable jobs whose time is over by the wall clock. Idempotent: others are ignored."""
+
+    since: ClassVar[int] = 5
+
+    steps: tuple[tuple[int, int], ...]  #: job uid, number
+
+
 AnyCommand: TypeAlias = (
     SubmitJob
     | AddToken
@@ -622,6 +681,10 @@ AnyCommand: TypeAlias = (
     | UpdateJob
     | RewindSchedule
     | NoteBuild
+    | RecordSteps
+    | SuspendJob
+    | SendSignal
+    | EndTimers
 )
 
 

@@ -36,6 +36,7 @@ def next_digest(state: State, draft: Draft | None) -> int:
         numbers += (group.succeeded, group.failed, group.revoked, group.held, group.was_skipped)
     for executor in draft.executors.values():
         numbers += (executor.incarnation, executor.alive)
+    numbers += draft.orders.values()
     if draft.checkpoints or draft.archived:
         numbers += (state.checkpoints.count, state.checkpoints.inline_bytes, state.archived)
     return crc32(_encode(numbers), state.digest)

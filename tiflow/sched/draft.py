@@ -23,12 +23,14 @@ from tiflow.sched.model import (
     Retry,
     Saved,
     Schedule,
+    Signal,
     Submission,
 )
 from tiflow.sched.result_table import RowKey
 from tiflow.sched.state import State
 from tiflow.sched.tables import ChunkKey, GroupKey
 from tiflow.spec.record import Record
+from tiflow.spec.steps import Step as JobStep
 
 _NOTHING = Ended()
 #: fields of `TaskStep`: kind, group, attempt, uid of the executor (instead of its name), reason, again
@@ -77,10 +79,13 @@ class Draft:
         "groups",
         "histories",
         "hold",
+        "job_steps",
         "jobs",
         "limits",
         "marks",
+        "needs",
         "next_placement",
+        "orders",
         "persisted",
         "placements",
         "projects",
@@ -91,6 +96,7 @@ class Draft:
         "retries",
         "revision",
         "schedules",
+        "signals",
         "state",
         "steps",
         "storage",
@@ -127,6 +133,12 @@ class Draft:
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.events: dict[int, JobEvents] = {}
         self.steps: list[Step] = []
+        self.job_steps: dict[
+            tuple[int, int], JobStep | None
+        ] = {}  #: of durable jobs, by uid and number; None: deleted
+        self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
+        self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
+        self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
         self.pruned: list[tuple[Job, Pruned | None]] = []  #: jobs that are only in the database from now on
         self.storage, self.files_from = state.storage, state.files_from
         self.archived: list[ArchiveChange] = []
@@ -155,13 +167,14 @@ class Draft:
             yield from (record for record in cast(dict[Any, Record | None], table).values() if record is not None)
 
     def changed_jobs(self) -> Iterator[int]:
-        """Yield the uids of the jobs that are written or removed, or whose groups are."""
+        """Yield the uids of the jobs that are written or removed, or whose groups or steps are."""
         for job in (*self.jobs.values(), *self.deleted_jobs):
             yield job.uid
         for job, _ in self.pruned:
             yield job.uid
         for uid, _name in self.groups:
             yield uid
+        yield from self.orders
 
     def add_steps(self, uid: int, tasks: Iterable[tuple[int, int]], details: StepDetails) -> None:
         """Add an event of these ranges of tasks to the story of a job."""
@@ -201,3 +214,22 @@ class Draft:
 
     def chunk(self, key: ChunkKey) -> Ended:
         return self.ended.get(key) or self.state.ended.get(key) or _NOTHING
+
+    def step(self, uid: int, number: int) -> JobStep | None:
+        if (uid, number) in self.job_steps:
+            return self.job_steps[uid, number]
+        return self.state.steps.of(uid).steps.get(number)
+
+    def write_step(self, uid: int, step: JobStep) -> None:
+        self.job_steps[uid, step.spec.number] = step
+        if step.needed:
+            self.needs.setdefault((uid, step.needed), set()).add(step.spec.number)
+
+    def next_order(self, uid: int) -> int:
+        """Return a new `Step.order`."""
+        order = self.orders[uid] = 1 + (self.orders.get(uid) or self.state.steps.of(uid).order)
+        return order
+
+    def needed_by(self, uid: int, number: int) -> set[int]:
+        """Return the steps whose tasks wait for a step, and perhaps some that no longer do."""
+        return self.state.steps.of(uid).needed_by.get(number, set()) | self.needs.get((uid, number), set())

@@ -1,14 +1,18 @@
 """The commands that the leader must propose now, apart from placements, and when it must check again."""
 
 from collections.abc import Iterable, Sequence
+from heapq import nsmallest
 from typing import TypeVar
 
-from tiflow.sched.commands import AnyCommand, CloseGroups, ExpireExecutor, ExpireJob
+from tiflow.sched.commands import AnyCommand, CancelJob, CloseGroups, EndTimers, ExpireExecutor, ExpireJob
 from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.spec.model import Millis
 
 T = TypeVar("T", Millis, tuple[Millis, int])
+
+ORPHANS_AT_ONCE = 100
+TIMERS_AT_ONCE = 200
 
 
 def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Iterable[int] = ()) -> list[AnyCommand]:
@@ -29,13 +33,21 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
         for uid in sorted(gone)
         if (job := state.job_of(uid)) is not None and needs_client(job)
     ]
-    return [*expire_jobs, *clients_gone] + [
+    orphans = (state.jobs[state.job_ids[uid]] for uid in nsmallest(ORPHANS_AT_ONCE, state.orphans))
+    cancels: list[AnyCommand] = [CancelJob(job.id, job.uid, reason="its parent has ended") for job in orphans]
+    return [*expire_jobs, *clients_gone, *cancels] + [
         ExpireExecutor(uid, incarnation, "its lease expired")
         for uid, incarnation in sorted(lost)
         if (executor := state.executors.get(uid)) is not None
         and executor.alive
         and executor.incarnation == incarnation
     ]
+
+
+def due_timers(state: State, wall_ms: Millis) -> EndTimers | None:
+    """Return the command for the steps of durable jobs whose time is over; None: there are none."""
+    steps = tuple((uid, number) for at_ms, uid, number in state.steps.timers[:TIMERS_AT_ONCE] if at_ms <= wall_ms)
+    return EndTimers(steps) if steps else None
 
 
 def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:

@@ -22,7 +22,9 @@ from tiflow.sched.state import State
 from tiflow.sched.tasks import fresh_runs
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
+from tiflow.spec.steps import ANY
 from tiflow.spec.views import Explanation, Filter
+from tiflow.values import show_duration
 
 
 def explain(
@@ -156,6 +158,8 @@ def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
         return "the job is paused"
     if not group.held and (earlier := recomputed_input(job, group, state.groups)):
         return f"after {earlier}, whose lost output files are computed again"
+    if group.awaits or (group.steps and (group.uid, group.name) not in state.retries):
+        return _awaited(state, group)
     if group.held:
         return why_not(job, group, state.groups_of(job))
     project = state.project(job.spec.project)
@@ -167,6 +171,20 @@ def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
         if wait_ms > 0:
             return f"they failed before; the next retry is due in {wait_ms} ms"
     return ""
+
+
+def _awaited(state: State, group: Group) -> str:
+    """Describe the step for which the first waiting task of a durable job waits."""
+    steps = state.steps.of(group.uid)
+    if group.steps:
+        number = next(filter(None, (steps.steps[one].needed for one in group.steps)), 0)
+    else:
+        number = min(steps.open, default=0) if group.awaits == ANY else group.awaits
+    if (step := steps.steps.get(number)) is None:
+        return "for other steps"
+    spec, more = step.spec, f" or {len(steps.open) - 1} more" * (group.awaits == ANY and len(steps.open) > 1)
+    until = f" ({show_duration(spec.wait_ms)})" if spec.wait_ms else ""
+    return f"for step {number}{more}: {spec.kind} {step.child_id or spec.name}".rstrip() + f"{until}, at {spec.line}"
 
 
 def _summary(filters: list[Filter], alive: int, candidates: int) -> str:

@@ -77,6 +77,6 @@ def _error(draft: Draft, job: Job) -> str:
     rows = chain((found for rows in failed for found in islice(rows, 1)), new)
     first = min(((number, row) for number, row in rows if row.outcome == "failed"), default=None)
     of_task = f"task {first[1].group}/{first[1].start}: {first[1].error}" if first else ""
-    if job.spec.framework and job.failure:  # it has the error of the job master
+    if (job.spec.framework or job.spec.durable) and job.failure:  # it has the error of the job master
         of_task = ""
     return ": ".join(filter(None, (job.failure, of_task)))[: state.limits.error_chars_max]

@@ -104,13 +104,14 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
 
 
 def end_with_master(draft: Draft, job: Job) -> Job:
-    """End a framework job that is not closed if its job master has ended. Return the job."""
+    """End a framework job or a durable job that is not closed if its job master has ended. Return the job."""
     master = draft.group((job.uid, MASTER_GROUP))
     assert master is not None, f"job {job.id} has no job master"
     if master.succeeded:
         job = replace(job, done=True, sealed=True)
     elif master.failed:
-        job = replace(job, failure=f"its job master failed: {_error(draft, job)}")
+        error = _error(draft, job)
+        job = replace(job, failure=error or "failed" if job.spec.durable else f"its job master failed: {error}")
     else:
         return job
     close_job(draft, job)

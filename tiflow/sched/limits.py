@@ -63,6 +63,12 @@ class ClusterLimits(Record, frozen=True):
     job_fences_max: Annotated[int, Since(3)] = 2_000
     checkpoints_max: Annotated[int, Since(3)] = 1_000_000
 
+    #: limits of a durable job. Steps and signals also count as specs
+    job_steps_max: Annotated[int, Since(5)] = 50_000
+    job_step_bytes_max: Annotated[int, Since(5)] = 64 << 20
+    job_signals_max: Annotated[int, Since(5)] = 20_000
+    step_groups_kept: Annotated[int, Since(5)] = 100  #: with more groups, ended ones are dropped
+
     tokens_max: Annotated[int, Since(5)] = 5_000
     tokens_kept_ms: Annotated[int, Since(5)] = 3_600_000  #: how long an expired or revoked token is kept, at least
     revoked_names_max: Annotated[int, Since(5)] = 50_000

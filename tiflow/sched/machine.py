@@ -41,6 +41,7 @@ from tiflow.sched.commands import (
     DeleteSchedule,
     DeleteSecret,
     DrainExecutor,
+    EndTimers,
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
@@ -53,6 +54,7 @@ from tiflow.sched.commands import (
     PruneJobs,
     PutSchedule,
     PutSecret,
+    RecordSteps,
     RegisterExecutor,
     RequireAuth,
     RerunLost,
@@ -62,6 +64,7 @@ from tiflow.sched.commands import (
     RevokeCertificates,
     RevokeToken,
     RewindSchedule,
+    SendSignal,
     SetFormat,
     SetHold,
     SetLimits,
@@ -70,6 +73,7 @@ from tiflow.sched.commands import (
     StartWorkers,
     StopWorkers,
     SubmitJob,
+    SuspendJob,
     TaskEvents,
     TriggerSchedule,
     UnarchiveJob,
@@ -110,6 +114,7 @@ from tiflow.sched.schedules import (
 from tiflow.sched.settle import settle
 from tiflow.sched.snapshot import decode_state, encode_state
 from tiflow.sched.state import State
+from tiflow.sched.steps import end_timers, record_steps, send_signal, suspend_job
 from tiflow.sched.tasks import block_tasks, place_tasks, task_events
 from tiflow.sched.unarchive import unarchive_job
 from tiflow.spec.record import clear_newer_fields
@@ -296,4 +301,8 @@ HANDLERS: dict[type, Handler] = {
     UpdateJob: update_job,
     RewindSchedule: rewind_schedule,
     NoteBuild: note_build,
+    RecordSteps: record_steps,
+    SuspendJob: suspend_job,
+    SendSignal: send_signal,
+    EndTimers: end_timers,
 }

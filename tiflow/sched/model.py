@@ -157,6 +157,7 @@ class Job(Record, frozen=True):
     #: whether it had the checkpoints of `from_uid` when it was archived, for archives that lack the fence
     has_inherited: Annotated[bool, Since(4)] = False
     follow_up: Annotated[FollowUp | None, Since(5)] = None  #: the newest one since it was submitted or retried
+    parent: Annotated[tuple[int, int] | None, Since(5)] = None  #: uid of the durable job and its step that this is
 
     @property
     def takes_groups(self) -> bool:
@@ -195,6 +196,9 @@ class Group(Record, frozen=True):
     blocked: int = 0  #: running tasks that wait for other jobs, see Placement
     attempts: int = 0  #: highest attempt number of a task that was placed
     spec_bytes: int = 0  #: size of `spec`
+    #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
+    steps: Annotated[tuple[int, ...], Since(5)] = ()
+    awaits: Annotated[int, Since(5)] = 0  #: the step for which the job master of a durable job is held, or ANY
 
     @property
     def waiting(self) -> int:
@@ -256,6 +260,10 @@ class Placement(Record, frozen=True):
     placed_at_ms: Millis = 0
     revoked: int = 0  #: bit set, a subset of `left`: tasks that are being canceled (CancelTasks)
     blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
+
+    def has(self, index: int) -> bool:
+        """Whether this is one of its tasks, and has not ended."""
+        return self.start <= index < self.stop and bool(self.left >> (index - self.start) & 1)
 
     @property
     def suspect(self) -> bool:
@@ -573,6 +581,17 @@ class Saved(Record, frozen=True):
     at_ms: Millis  #: wall clock of the leader
     value: bytes = b""
     file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
+
+
+class Signal(Record, frozen=True):
+    """A signal to a durable job. It stays when a step has taken its value, so that it is not accepted twice."""
+
+    since: ClassVar[int] = 5
+
+    token: str
+    name: str
+    data: bytes = b""
+    is_taken: bool = False
 
 
 class TaskStep(Record, frozen=True):

@@ -58,6 +58,7 @@ def prunable(
         if uid not in without:
             jobs.append((uid, job.mod_revision))
             work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB
+            work += len(state.steps.of(uid).steps) // ROWS_PER_JOB
             work += len(state.checkpoints.of(uid).values) // CHECKPOINTS_PER_JOB
     events = None if state.storage.place == MASTERS else next(iter(state.events.values()), None)
     gone = next(iter(state.deleted.values()), None)
@@ -138,8 +139,8 @@ def group_size(spec: GroupSpec) -> int:
     match spec.work:
         case Command(argv, env):
             size += sum(map(len, argv)) + sum(len(name) + len(value) for name, value in env.items())
-        case Python(pickled=pickled, main=main):
-            size += len(pickled) + len(main)
+        case Python(pickled=pickled, main=main, modules=modules):
+            size += len(pickled) + len(main) + len(modules)
         case Call(functions, main=main, initializer=initializer):
             size += sum(map(len, functions)) + len(main) + len(initializer)
         case Framework(config=config):

@@ -24,6 +24,7 @@ from tiflow.sched.model import (
     job_state,
 )
 from tiflow.sched.projects import check_quotas
+from tiflow.sched.step_retry import retry_durable
 from tiflow.sched.tasks import failed_bits, runs
 from tiflow.spec.model import MASTER_GROUP
 
@@ -34,6 +35,8 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
     job = find_job(state, command.job_id, command.uid)
     if job.retry_token == command.token:
         return job
+    if job.spec.durable:
+        return retry_durable(draft, job, command)
     groups = state.groups_of(job)
     if job.spec.framework and not job.closed:
         _check_selection(job, groups, command)
@@ -100,7 +103,7 @@ def _check_selection(job: Job, groups: Sequence[Group], command: RetryTasks) -> 
 
 def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_max: int) -> None:
     """Raise an error that names the remedy if the job has not ended or cannot run again."""
-    if job.spec.open and not job.spec.framework:
+    if job.spec.is_pool:
         raise FailedPrecondition(
             f"job {job.id} cannot be retried, because the client that controls its tasks is gone; submit it again"
         )

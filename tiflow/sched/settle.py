@@ -8,11 +8,14 @@ from tiflow.sched.follow_ups import follow_job
 from tiflow.sched.framework import end_with_master
 from tiflow.sched.jobs import close_job
 from tiflow.sched.model import Job
+from tiflow.sched.steps import end_in_parent, take_results
 
 
 def settle(draft: Draft) -> None:
     """Close each job whose job master has ended or that has too many failed tasks, decide on held groups, and end
     each job whose last task has ended."""
+    if draft.results and draft.state.steps.jobs:
+        take_results(draft)
     done = 0
     while done < len(draft.touched):  # a follow-up with an empty group is added to them
         for uid in list(draft.touched)[done:]:
@@ -23,7 +26,7 @@ def settle(draft: Draft) -> None:
 def _settle_job(draft: Draft, uid: int) -> None:
     job = draft.job(uid)
     assert job is not None
-    if uid in draft.state.framework and not job.closed:
+    if (uid in draft.state.framework or job.spec.durable) and not job.closed:
         job = end_with_master(draft, job)
     failed = _failed(draft, job) if job.spec.max_failures else 0
     if failed and failed >= job.spec.max_failures and not job.closed:
@@ -44,6 +47,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
             deadline_at_ms=0,
             queue_deadline_at_ms=0,
         )
+        if job.parent:
+            end_in_parent(draft, job)
         if job.spec.on_failure or job.spec.on_success:
             draft.jobs[job.id] = follow_job(draft, job)
 

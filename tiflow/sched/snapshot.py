@@ -38,14 +38,17 @@ from tiflow.sched.model import (
     Retry,
     Saved,
     Schedule,
+    Signal,
     Storage,
     Story,
     Submission,
 )
 from tiflow.sched.result_table import BlockKey, Rows, numbered, unpack
 from tiflow.sched.state import State
+from tiflow.sched.step_table import size_of
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record, Since, share_defaults
+from tiflow.spec.steps import Step
 
 FRAME_ROWS_MAX = 256
 FRAME_BYTES_MAX = 1 << 20  #: specs and results per frame; a larger row gets its own frame
@@ -111,6 +114,9 @@ def encode_state(state: State) -> Iterator[bytes]:
     for uid, job in state.checkpoints.jobs.items():
         tables.append(_Table("checkpoints", _with_key((uid,), _values(job.values)), lambda row: len(row[1].value)))
         tables.append(_Table("fences", [(uid, job.fences.copy())]))
+    durable = [(uid, _values(job.steps), _values(job.signals)) for uid, job in state.steps.jobs.items()]
+    tables.append(_Table("steps", ((uid, one) for uid, steps, _ in durable for one in steps), _step_size))
+    tables.append(_Table("signals", ((uid, one) for uid, _, signals in durable for one in signals), _signal_size))
     return _frames(head, tables)
 
 
@@ -226,6 +232,14 @@ def _result_size(row: tuple[int, int, ResultRow]) -> int:
     return len(row[2].results) + len(row[2].error)
 
 
+def _step_size(row: tuple[int, Step]) -> int:
+    return size_of(row[1])
+
+
+def _signal_size(row: tuple[int, Signal]) -> int:
+    return len(row[1].data)
+
+
 _PLACEMENT_SETS = ("left", "started", "revoked", "blocked")
 
 
@@ -324,6 +338,16 @@ def _load_fences(state: State, rows: list[Any]) -> None:
         state.checkpoints.write(CheckpointChange(uid, fences=dict(fences)))
 
 
+def _load_steps(state: State, rows: list[Any]) -> None:
+    for uid, step in convert(rows, list[tuple[int, Step]]):
+        state.steps.write(uid, step.spec.number, step)
+
+
+def _load_signals(state: State, rows: list[Any]) -> None:
+    for uid, signal in convert(rows, list[tuple[int, Signal]]):
+        state.steps.write_signal(uid, signal)
+
+
 def _ints(sets: dict[str, bytes]) -> dict[str, int]:
     return {name: int.from_bytes(data, "little") for name, data in sets.items()}
 
@@ -353,4 +377,6 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "pruned": _load_pruned,
     "checkpoints": _load_checkpoints,
     "fences": _load_fences,
+    "steps": _load_steps,
+    "signals": _load_signals,
 }

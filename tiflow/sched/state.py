@@ -73,6 +73,8 @@ class State(Tables):
             self._note_queue_change(uid)
         self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
         self.ended.update(draft.ended)
+        if draft.job_steps or draft.signals:
+            self._write_job_steps(draft)
         if draft.retried:
             self.results.drop_failed(draft.retried, self.group_names[draft.retried])
         if draft.results:
@@ -81,6 +83,8 @@ class State(Tables):
             self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
         for job in draft.jobs.values():  # a job is written whenever its state changes
             self._index_state(job)
+            if job.spec.durable:
+                self._index_orphans(job)
         for executor in draft.executors.values():
             self._write_executor(replace(executor, mod_revision=revision))
         for failures in draft.failures.values():
@@ -157,6 +161,21 @@ class State(Tables):
         self._summarize(job, job_state(job, groups))
         if job.spec.client_ttl_ms:
             self.with_client[job.uid] = None
+
+    def _write_job_steps(self, draft: "Draft") -> None:
+        for (uid, number), step in sorted(draft.job_steps.items(), key=lambda one: one[1].order if one[1] else 0):
+            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write(uid, number, step))
+        for (uid, _), signal in draft.signals.items():
+            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write_signal(uid, signal))
+
+    def _index_orphans(self, job: Job) -> None:
+        children = (self.job_of(step.child_uid) for step in self.steps.of(job.uid).open_steps())
+        for one in (self.jobs[job.id], *filter(None, children if job.closed or job.retry_token else ())):
+            parent = self.job_of(one.parent[0]) if one.parent else None
+            if one.parent and not one.closed and (parent is None or parent.closed):
+                self.orphans.add(one.uid)
+            else:
+                self.orphans.discard(one.uid)
 
     def _add_spec(self, job: Job) -> None:
         self._count_spec(job, job.spec_bytes + job.added_bytes)
@@ -366,6 +385,8 @@ class State(Tables):
         """Update `queues` and `waiting` for the new version of a group."""
         names = self.waiting.get(group.uid)
         waits = group.waiting > 0 and not group.held and not self.jobs[self.job_ids[group.uid]].paused
+        if waits and group.steps:  # its tasks may all wait for other steps
+            waits = (group.uid, group.name) in self.retries
         if waits == (names is not None and group.name in names):
             return
         spec = self.jobs[self.job_ids[group.uid]].spec
@@ -406,7 +427,7 @@ class State(Tables):
         self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
         self.with_client.pop(job.uid, None)
         known = self.jobs[job.id]
-        self._count_spec(known, -known.spec_bytes - known.added_bytes)
+        self._count_spec(known, self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes)
         del self.jobs[job.id], self.job_ids[job.uid]
         self._summarize(job, None)
         self.finished.pop(job.uid, None)
@@ -469,6 +490,9 @@ class State(Tables):
             self._index_state(job)
             self._change_usage(job.spec.project, jobs=_is_active(job))
             self._add_spec(job)
+            if job.spec.durable:
+                self._count_spec(job, self.steps.of(job.uid).size_bytes)
+                self._index_orphans(job)
         for schedule in self.schedules.values():
             self._count_spec(schedule, schedule.spec_bytes)
         self.story_chars = sum(story.chars for story in self.stories.values())

@@ -42,6 +42,7 @@ from tiflow.sched.model import (
     group_spec,
 )
 from tiflow.sched.result_table import ResultTable
+from tiflow.sched.step_table import StepTable
 from tiflow.sched.summary import Summary
 from tiflow.spec.model import GroupSpec, Millis
 
@@ -84,6 +85,7 @@ class Tables:
         projects: By name, in order of creation; projects without settings are missing.
         events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
         stories: By job uid, in order of the newest step.
+        steps: The steps and signals of durable jobs.
         pruned: By token, in order of pruning.
         submissions: By client, in order of submission.
         submissions_from_ms: Log time from which on no submission was dropped.
@@ -124,6 +126,7 @@ class Tables:
         self.projects: dict[str, Project] = {}
         self.events: dict[int, JobEvents] = {}
         self.stories: dict[int, Story] = {}
+        self.steps = StepTable()
         self.pruned: dict[str, Pruned] = {}
         self.submissions: dict[str, Submission] = {}
         self.submissions_from_ms: Millis = 0
@@ -233,6 +236,7 @@ class Tables:
             copy.placements = {id: self.placements[id] for id in self.of_job[uid]}
         if uid in self.stories:
             copy.stories[uid] = self.stories[uid]
+        copy.steps = self.steps.copy_of(uid)
         copy.results = self.results.copy_of(uid, copy.group_names[uid], from_row)
         return copy
 
@@ -258,7 +262,9 @@ class Tables:
         self.summary = Summary()
         self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
         self.spec_bytes_of: dict[str, int] = {}  #: `spec_bytes` by project; none is 0
-        self.spec_bytes = 0  #: size of the specs of all jobs, of groups that were added to them, and of schedules
+        self.spec_bytes = (
+            0  #: size of the specs of all jobs, of groups that were added to them, of steps and of schedules
+        )
         self.story_chars = 0  #: size of the older steps of all jobs
         self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
         self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
@@ -274,6 +280,7 @@ class Tables:
         self.tasks_blocked: dict[str, int] = {}  #: number of these that are blocked
         #: by executor uid and resource: need of a task → number of running, unblocked tasks with this need
         self.loads: dict[str, dict[str, dict[int, int]]] = {}
+        self.orphans: set[int] = set()  #: uids of jobs that are not closed, although their parent is
         self.closing: dict[int, None] = {}  #: uids of closed jobs with running tasks
         #: by priority and project: sorted uids of the jobs with tasks that can be placed
         self.queues: dict[int, dict[str, list[int]]] = {}

@@ -314,7 +314,7 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
     failures, lost_on = 0, _NO_LOSSES
     cursor = group.cursor
     left = (1 << (place.stop - place.start)) - 1
-    if place.attempt == 1:
+    if place.attempt == 1 and not group.steps:
         if place.start < cursor or place.stop > group.count:
             return None
         gone = revoked_bits(draft.chunk, key, cursor, place.stop) if group.revoked else 0

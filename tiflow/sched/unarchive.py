@@ -49,6 +49,9 @@ def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[U
     yield from (UnarchiveJob(uid, ended=tuple(part)) for part in in_parts(ended, *limits))
     yield from (UnarchiveJob(uid, packed=tuple(part)) for part in in_parts(archive.results.packed.values(), *limits))
     yield from (UnarchiveJob(uid, checkpoints=tuple(part)) for part in in_parts(checkpoints, *limits))
+    steps = archive.steps.of(uid)
+    yield from (UnarchiveJob(uid, steps=tuple(part)) for part in in_parts(steps.steps.values(), *limits))
+    yield from (UnarchiveJob(uid, signals=tuple(part)) for part in in_parts(steps.signals.values(), *limits))
     if fences := archive.checkpoints.of(uid).fences:
         yield UnarchiveJob(uid, fences=fences)
     for part in map(dict, in_parts(rows, *limits)):
@@ -78,6 +81,8 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
     for part in draft.unarchived:
         draft.groups.update(((uid, group.name), group) for group in part.groups)
         draft.results.update(((uid, number), row) for number, row in zip(part.row_numbers, part.rows, strict=True))
+        draft.job_steps.update(((uid, step.spec.number), step) for step in part.steps)
+        draft.signals.update(((uid, signal.token), signal) for signal in part.signals)
         for name, chunk, sets in part.ended:
             draft.ended[uid, name, chunk] = Ended(*(int.from_bytes(bits, "little") for bits in sets))
         if state.storage.place == MASTERS:  # a database has kept them

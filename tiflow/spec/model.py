@@ -58,6 +58,13 @@ REQUIREMENTS_MAX = 1_000
 BY_CHARS_MAX = 128  #: length of the name of a command's caller
 
 
+class Blob(NamedTuple):
+    """Data in the stores of the cluster, which is not in the log (`tiflow.store`). Each project has its own blobs."""
+
+    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$", min_length=64, max_length=64)]
+    size_bytes: Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)]
+
+
 class Selector(Record, frozen=True):
     """A condition on an executor's labels."""
 
@@ -89,6 +96,10 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     main: bytes = b""  #: as in Call
     python: str = ""  #: as in Call; "" allows any version
     cloudpickle: str = ""  #: as in Call
+    #: whether this is the function of `tiflow.job`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
+    durable: Annotated[bool, Since(5)] = False
+    #: the user's modules as they were at the submission (`spec.python.modules`); a blob is among the attachments
+    modules: Annotated[bytes | Blob, Since(5)] = b""
 
 
 class Call(Record, frozen=True, tag="call", tag_field="work"):
@@ -195,6 +206,8 @@ _GROWTH_STEPS_MAX = 1_000  #: with a multiplier near 1, the backoff grows no lon
 DEFAULT_RETRY = RetryPolicy(3, 1.0, 1.2, 300.0, 0.0)
 #: default for job masters and workers, which may run for years: a failure must not end them
 MEMBER_RETRY = RetryPolicy(0, 1.0, 2.0, 60.0, 60.0)
+#: for crashes of the function of a durable job. They are counted from 0 again after each step
+DURABLE_RETRY = RetryPolicy(10, 0.1, 2.0, 10.0, 0.0)
 
 
 class PlacementPolicy(Record, frozen=True):
@@ -237,13 +250,6 @@ class Limits(Record, frozen=True):
     output_bytes: Annotated[int, Between(64 << 10, 1 << 40, or_zero=True)] = 0
     #: niceness as in nice(2); 19 yields the processor to all other processes
     nice: Annotated[int, Between(0, 19)] = 0
-
-
-class Blob(NamedTuple):
-    """Data in the stores of the cluster, which is not in the log (`tiflow.store`). Each project has its own blobs."""
-
-    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$", min_length=64, max_length=64)]
-    size_bytes: Annotated[int, Meta(ge=0, le=BLOB_BYTES_MAX)]
 
 
 class Attachment(Record, frozen=True, array_like=True):
@@ -389,6 +395,16 @@ class JobSpec(Record, frozen=True):
     def framework(self) -> bool:
         """Whether this is a long-running job, whose job master starts and stops the workers."""
         return bool(self.groups) and isinstance(self.groups[0].work, Framework)
+
+    @property
+    def durable(self) -> bool:
+        """Whether its job master is a function of `tiflow.job`."""
+        return bool(self.groups) and type(work := self.groups[0].work) is Python and work.durable
+
+    @property
+    def is_pool(self) -> bool:
+        """Whether a client adds its groups."""
+        return self.open and not (self.framework or self.durable)
 
 
 #: reason of a failure, as reported by the processes of a task

@@ -93,6 +93,7 @@ def _check_one(spec: JobSpec) -> None:
                 f"{places[group.name]}name", "is not unique; each group needs its own name", group.name
             )
     _check_framework(spec)
+    _check_durable(spec)
     _check_after(spec.groups, places)
     if (tasks := sum(group.count for group in spec.groups)) > TASKS_PER_JOB_MAX:
         raise InvalidField("groups", f"must have at most {TASKS_PER_JOB_MAX} tasks in total, got {tasks}")
@@ -326,6 +327,16 @@ def _check_framework(spec: JobSpec) -> None:
         )
     if not spec.open or spec.client_ttl_ms:
         raise InvalidField("open", "must be true for a framework job, and client_ttl_ms must be 0")
+
+
+def _check_durable(spec: JobSpec) -> None:
+    if not any(isinstance(group.work, Python) and group.work.durable for group in spec.groups):
+        return
+    master = spec.groups[0]
+    if len(spec.groups) > 1 or (master.name, master.count, len(master.items)) != (MASTER_GROUP, 1, 1):
+        raise InvalidField("groups", f"a durable job must have a single group, {MASTER_GROUP}, with one item")
+    if not spec.open or spec.client_ttl_ms or spec.max_failures:
+        raise InvalidField("open", "must be true for a durable job, and client_ttl_ms and max_failures must be 0")
 
 
 def _check_sources(group: GroupSpec, groups: Mapping[str, GroupSpec], key: str) -> None:

@@ -103,7 +103,7 @@ class JobInfo(Struct, frozen=True):
     @property
     def long_running(self) -> bool:
         """Whether the job has a job master."""
-        return self.type not in ("python", "command", "pool", "")
+        return self.type not in ("python", "command", "pool", "durable", "")
 
     @property
     def has_members(self) -> bool:

@@ -310,6 +310,9 @@ class Keeper:
             project, is_there = job.spec.project, job.uid in state.job_ids
             if is_there and (job.spec.framework or job.uid not in self._jobs):  # only those can be updated
                 self.note_job(job.uid, project, all_groups(job.spec))
+            if is_there and (outcomes := state.steps.of(job.uid).blobs):
+                keys = _keys(project, all_groups(job.spec))
+                self._jobs[job.uid] = {*keys, *(Key(project, blob) for blob in outcomes.values())}
             (ended if job.ended_at_ms else used).update(self._jobs.get(job.uid, ()))
             for group in state.groups_of(job) if job.spec.open and is_there else ():
                 if group.spec is not None and group.spec.attachments:

@@ -14,7 +14,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from types import BuiltinFunctionType, FunctionType
+from types import BuiltinFunctionType, FunctionType, TracebackType
 from typing import Any, Protocol, TypeAlias
 
 import cloudpickle
@@ -37,7 +37,14 @@ PARTS_MAX = 64  #: arguments that are stored separately
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
-_OWN_FRAMES = ("tiflow.spec.python.", "tiflow.client.task", "asyncio.runners", "asyncio.base_events")
+_OWN_FRAMES = (
+    "tiflow.spec.python.",
+    "tiflow.client.task",
+    "tiflow.client.durable.",
+    "asyncio.runners",
+    "asyncio.base_events",
+)
+_STEP_FRAMES = (__name__, "tiflow.client.task", "tiflow.client.durable.")
 _FUNCTIONS = (FunctionType, BuiltinFunctionType)
 SUCCESS = msgpack.encode([True, b""])[:2]  #: the beginning of the outcome of a call that has returned
 _decode_success = msgpack.Decoder(tuple[bool, memoryview]).decode  # a memoryview avoids a copy of large values
@@ -193,13 +200,22 @@ def call(
     """Call a function and return its encoded outcome: a value, or an exception other than `let_through`.
     `mask` hides secrets in the text of an exception."""
     try:
-        outcome: Outcome = [True, dumps(run(function, *args, **kwargs))]
+        return msgpack.encode([True, dumps(run(function, *args, **kwargs))])  # `success`, without a further call
     except (let_through, TryAgain):
         raise
     except BaseException as error:  # noqa: BLE001  like concurrent.futures, it is raised in the client
-        hints.add_note(error)
-        outcome = _failure(error) if mask is None else _masked_failure(error, mask)
-    return msgpack.encode(outcome)
+        return failure(error, mask)
+
+
+def success(value: object) -> bytes:
+    """Encode the outcome of a call that has returned. Raises the errors of pickling."""
+    return msgpack.encode([True, dumps(value)])
+
+
+def failure(error: BaseException, mask: Callable[[str], str] | None = None) -> bytes:
+    """Encode the outcome of a call that has raised an exception. `mask`: see `call`."""
+    hints.add_note(error)
+    return msgpack.encode(_failure(error) if mask is None else _masked_failure(error, mask))
 
 
 def call_each(function: Callable[..., Any], chunk: Sequence[tuple[Any, ...]]) -> list[Any]:
@@ -213,11 +229,16 @@ def call_with_retries(function: Callable[..., Any], retry_on: Any, /, *args: Any
     try:
         return run(function, *args, **kwargs)
     except BaseException as error:
-        is_wanted = isinstance(error, retry_on) or isinstance(cause_of(error), retry_on)
         may_retry = running.group is not None and running.group.retry.allows_retry(running.failures + 1)
-        if is_wanted and may_retry and not isinstance(error, SystemExit):
+        if may_retry and is_retried(error, retry_on):
             raise TryAgain(describe(error)) from None
         raise
+
+
+def is_retried(error: BaseException, retry_on: Any) -> bool:
+    """Whether an exception is of these classes, as after `except`."""
+    is_wanted = isinstance(error, retry_on) or isinstance(cause_of(error), retry_on)
+    return is_wanted and not isinstance(error, SystemExit)
 
 
 def value_of(encoded: bytes) -> Any:
@@ -287,10 +308,14 @@ def _masked_failure(error: BaseException, mask: Callable[[str], str]) -> Outcome
 
 
 def _user_traceback(error: BaseException) -> Any:
-    """Return the traceback without the leading frames of tiflow."""
-    trace = error.__traceback__
-    while trace and str(trace.tb_frame.f_globals.get("__name__")).startswith(_OWN_FRAMES):
+    """Return the traceback without the leading frames of tiflow, and without those between a job and its steps."""
+    kept, trace = [], error.__traceback__
+    while trace:
+        if not str(trace.tb_frame.f_globals.get("__name__")).startswith(_STEP_FRAMES if kept else _OWN_FRAMES):
+            kept.append(trace)
         trace = trace.tb_next
+    for one in reversed(kept):
+        trace = TracebackType(trace, one.tb_frame, one.tb_lasti, one.tb_lineno)
     return trace
 
 

@@ -3,13 +3,40 @@
 import os
 from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any
+from typing import Any, NamedTuple, Never, Protocol
 
 from tiflow.spec.model import Attachment, GroupSpec, Packages
 from tiflow.spec.python.exiting import exit_process
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
 
+
+class Process(Protocol):
+    """What a worker process does for the tasks of durable jobs."""
+
+    stopped: bool  #: whether the task was told to stop
+    #: whether a stop raises TaskStopped. Otherwise the process leaves, so that no `finally` block takes steps
+    unwinds: bool
+
+    def ask(self, request: bytes) -> bytes:
+        """Send an encoded `StepRequest` to the leader, and return the reply. Waits while there is no leader."""
+
+    def leave(self, error: str = "") -> Never:
+        """Exit at once. The task continues in another attempt or, with an error, has failed."""
+
+
+class Attempt(NamedTuple):
+    """An attempt of a task of a durable job."""
+
+    spec: GroupSpec
+    number: int
+    failures: int  #: earlier attempts that have failed
+    project: str = ""
+    blob_dir: str = ""
+    mask: Callable[[str], str] | None = None  #: hides secrets in a text
+
+
+job: Any = None  #: while the function of a durable job runs, and none of its steps: its `Replay`
 is_importing = False  #: whether this is a worker process that is importing a user's modules
 group: GroupSpec | None = None  #: in a worker process: that of the current task
 failures = 0  #: in a worker process: the earlier attempts of the current task that have failed

@@ -1,0 +1,1 @@
+"""Durable jobs: `tiflow.job`. Every worker process has these modules, so only `submission` may load the client."""

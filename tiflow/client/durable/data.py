@@ -1,0 +1,177 @@
+"""The arguments and outcomes of steps as bytes. Large ones are blobs."""
+
+import os
+import pickle
+import time
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import fields, is_dataclass
+from enum import Enum
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+
+from tiflow.errors import NotFound, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.spec.failures import cut
+from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
+from tiflow.spec.python import calls, packing, pickler
+from tiflow.spec.python.encoding import encode_plain
+from tiflow.spec.python.running import Attempt, Process
+from tiflow.spec.steps import NEEDS_MAX, Data, Outcome
+
+T = TypeVar("T")
+
+PLAIN_BYTES_MAX = 4 << 10
+STORE_S_MAX = 60.0  #: time for which the holders of a blob may be restarting
+DIGEST_DEPTH, DIGEST_WIDTH = 4, 100  #: how much of the arguments a replay compares
+_PRINTED = frozenset({"datetime", "decimal", "fractions", "pathlib", "pathlib._local", "uuid"})
+
+_found: ContextVar[dict[int, None] | None] = ContextVar("found", default=None)  #: inputs of what is being pickled
+_inputs: ContextVar[Callable[[int], Any]] = ContextVar("inputs")  #: returns those of what is being loaded
+
+
+class Arguments(Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """The item of a task of a durable job. Other languages can write the first two fields."""
+
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    pickled: Data = b""  #: instead of these: (args, kwargs)
+    step: int = 0  #: its number; 0: this is the function of the job
+    inputs: int = 0  #: how many of the first steps that it needs are among its arguments
+    retry_on: bytes = b""  #: pickled
+    is_child: bool = False
+
+    def attachments(self, index: int) -> tuple[Attachment, ...]:
+        return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()
+
+
+class Input:
+    """The base class of the futures of steps. In arguments, their values take their place."""
+
+    number: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if (found := _found.get()) is None:
+            raise TypeError(
+                "the future of a step can only be passed as an argument, and not in a closure or a result"
+            )
+        found[self.number] = None
+        return _input, (self.number,)
+
+
+def _input(number: int) -> Any:
+    return _inputs.get()(number)
+
+
+def dump(value: object) -> tuple[bytes, tuple[int, ...]]:
+    """Pickle a value, and return the steps whose futures it contains. Raises the errors of pickling."""
+    reset = _found.set(found := dict[int, None]())
+    try:
+        data = pickler.dumps(value)
+    except packing.NeedsPackage:
+        raise TypeError(
+            "a durable job cannot use handles, or futures from outside, because they end with their client; pass the "
+            "value, or return it from a step"
+        ) from None
+    finally:
+        _found.reset(reset)
+    if len(found) >= NEEDS_MAX:
+        raise ValueError(
+            f"a step can have fewer than {NEEDS_MAX} futures as arguments; combine them in several steps"
+        )
+    return data, tuple(found)
+
+
+def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
+    """The reverse of `dump`. `value_of` is called once for each step."""
+    values: dict[int, Any] = {}
+    reset = _inputs.set(lambda one: values[one] if one in values else values.setdefault(one, value_of(one)))
+    try:
+        return pickle.loads(data)
+    finally:
+        _inputs.reset(reset)
+
+
+def job_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any], keep: Callable[[bytes], Data]) -> Arguments:
+    """Return the item of a job, readable if possible. `keep`: see `Store.keep`. Raises the errors of pickling."""
+    plain = encode_plain([list(args), dict(kwargs)])
+    if plain is not None and len(plain) <= PLAIN_BYTES_MAX:
+        return Arguments(list(args), dict(kwargs))
+    return Arguments(pickled=keep(dump((args, kwargs))[0]))
+
+
+class Store:
+    """The blobs of a worker process. If they fail, the task does, because the function must not see that."""
+
+    def __init__(self, process: Process, attempt: Attempt) -> None:
+        self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
+
+    def keep(self, data: bytes) -> Data:
+        """Return the data if it fits into the log, and otherwise its blob."""
+        return data if len(data) <= INLINE_BYTES_MAX else self._with_retries(partial(_upload, self._project, data))
+
+    def read(self, data: Data) -> Any:
+        if isinstance(data, bytes):
+            return data
+        if self._blob_dir and os.path.exists(f"{self._blob_dir}/{data.sha256}"):
+            return packing.read_file(self._blob_dir, data)
+        return self._with_retries(partial(_download, self._project, data))
+
+    def outcome(self, encoded: bytes) -> Outcome:
+        """Convert what `calls.call` has returned."""
+        error = "" if encoded[:2] == calls.SUCCESS else cut(msgpack.decode(encoded)[2]) or "it has failed"
+        return Outcome(self.keep(encoded), error)
+
+    def _with_retries(self, action: Callable[[], T]) -> T:
+        until_s = time.monotonic() + STORE_S_MAX
+        while True:
+            try:
+                return action()
+            except TiflowError as error:
+                if not isinstance(error, Unavailable | OutcomeUnknown | NotFound) or time.monotonic() > until_s:
+                    self._process.leave(f"a large value of a step cannot be stored or read: {error}")
+            time.sleep(0.5)
+
+
+def _upload(project: str, data: bytes) -> Blob:
+    from tiflow.client.durable.submission import own_upload
+
+    upload = own_upload(project).another()  # one that has failed stays so
+    blob = upload.add(data, name="a value of a step")
+    upload.flush()
+    own_upload(project).used.append(upload)
+    return blob
+
+
+def _download(project: str, blob: Blob) -> bytearray:
+    from tiflow.client.durable.submission import own_upload
+
+    return own_upload(project).blobs.read(project, blob)
+
+
+def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
+    """Return a number that is the same for equal values in all processes, which their pickles are not. Of objects
+    whose content is unknown, only the class counts."""
+    kind = type(value)
+    text: object = kind.__qualname__
+    if kind is bytes:
+        return crc32(value)  # type: ignore[arg-type]
+    if kind is int:
+        text = hex(value)  # type: ignore[arg-type]  # `repr` refuses huge ones
+    elif kind in (str, float, bool) or kind.__module__ in _PRINTED:
+        text = value
+    elif isinstance(value, Input):
+        text = f"step {value.number}"
+    elif isinstance(value, Enum):
+        text = value.name
+    elif isinstance(value, list | tuple) and depth:
+        text = len(value), [digest(one, depth - 1) for one in islice(value, DIGEST_WIDTH)]
+    elif isinstance(value, dict | set | frozenset) and depth:
+        items = (value.items() if isinstance(value, dict) else value) if len(value) <= DIGEST_WIDTH else ()
+        text = len(value), sorted(digest(one, depth - (type(one) is not tuple or kind is not dict)) for one in items)
+    elif is_dataclass(kind) and depth:
+        text = [digest(getattr(value, field.name, None), depth - 1) for field in fields(kind) if field.compare]
+    return crc32(str(text).encode("utf-8", "backslashreplace"))

@@ -1,0 +1,83 @@
+"""Runs a call as a step, in the process of its job or in a task of its own."""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tiflow.client.durable import data
+from tiflow.errors import TaskFailed, TaskStopped
+from tiflow.spec.failures import TryAgain, describe
+from tiflow.spec.python import calls
+from tiflow.spec.python.running import Attempt, run
+from tiflow.spec.steps import Outcome, Step
+
+_current: "CurrentStep | None" = None
+
+
+@dataclass(frozen=True)
+class CurrentStep:
+    """The step that is running, as `tiflow.current_step` returns it."""
+
+    job_id: str  #: "" outside of a durable job
+    number: int  #: counts the steps of the job from 1
+    #: a fencing token: it is higher each time that the step runs again, but need not begin at 1
+    attempt: int
+    key: str  #: an idempotency key: the same in all attempts of the step, and different for all other steps
+
+
+def current_step() -> CurrentStep:
+    """Return the step in which this code runs. Elsewhere, as in a test, each call returns a new key."""
+    return _current or CurrentStep("", 0, 1, os.urandom(16).hex())
+
+
+def perform(
+    function: Callable[..., Any],
+    number: int,
+    pickled: bytes,
+    inputs: Sequence[Step],
+    retry_on: Any,
+    attempt: Attempt,
+    store: data.Store,
+) -> Outcome:
+    """Call a function with pickled arguments, unless one of its `inputs` has failed: then that is the outcome.
+
+    Raises:
+        TryAgain: It has raised an exception in `retry_on`.
+        TaskStopped: The task was stopped.
+    """
+    global _current
+    if failure := first_failure(inputs):
+        return failure
+    by_number = {step.spec.number: step for step in inputs}
+
+    def call() -> Any:
+        args, kwargs = data.load(pickled, lambda one: value_of(by_number[one], store))
+        try:
+            return run(function, *args, **kwargs)
+        except BaseException as error:
+            if calls.is_retried(error, retry_on):
+                raise TryAgain(describe(error)) from None
+            raise
+
+    job_id, cluster = os.environ.get("TIFLOW_JOB_ID", ""), os.environ.get("TIFLOW_CLUSTER_ID", "")
+    key = f"{cluster[:8]}-{os.environ.get('TIFLOW_JOB_UID', '')}-{number}"
+    _current = CurrentStep(job_id, number, attempt.number, key)
+    try:
+        encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
+    finally:
+        _current = None
+    return store.outcome(encoded)
+
+
+def first_failure(steps: Sequence[Step]) -> Outcome | None:
+    return next((step.outcome for step in steps if step.outcome and step.outcome.error), None)
+
+
+def value_of(step: Step, store: data.Store) -> Any:
+    """Return the value of a call or a job that has ended, or raise its exception."""
+    assert step.outcome is not None
+    if not step.outcome.data:
+        job_id = step.child_id or os.environ.get("TIFLOW_JOB_ID", "")
+        raise TaskFailed(step.outcome.error, job_id, step.group or "master", step.index)
+    return calls.value_of(store.read(step.outcome.data))

@@ -1,0 +1,115 @@
+"""Turns a function of `tiflow.job` into the spec of a job, which has the code as it is now."""
+
+import hashlib
+import os
+import sys
+from collections.abc import Mapping
+from functools import cache, lru_cache
+from types import ModuleType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
+
+from tiflow import terminal
+from tiflow.client import submission
+from tiflow.client.client import Client
+from tiflow.client.durable import specs
+from tiflow.client.durable.data import Arguments, job_arguments
+from tiflow.client.durable.job import Job
+from tiflow.client.handle import JobHandle
+from tiflow.client.options import JobOptions, checked, group_spec, in_project, job_spec
+from tiflow.client.uploads import Upload
+from tiflow.errors import InvalidArgument, TiflowError
+from tiflow.spec.failures import describe
+from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
+from tiflow.spec.python import calls, last_resort, modules, running, versions
+from tiflow.spec.python.reducers import MAIN_NAMES
+
+MODULES_INLINE_BYTES_MAX = 4 << 10  #: each job has a copy of these in the memory of each master
+SOURCES_BYTES_MAX = 32 << 20
+
+_sources: dict[str, tuple[object, str, bytes]] = {}  #: by name of a module: its spec, its file, and the content
+_uploaded: WeakKeyDictionary[Client, dict[str, tuple[bytes, Blob, Upload]]] = WeakKeyDictionary()  #: by project
+
+
+def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
+    upload = client._upload_for(job._options)
+    spec = spec_of(client, job, arguments_of(args, kwargs, upload), upload)
+    if not client._has_same_python:  # otherwise it would wait forever
+        client._has_same_python = submission.usable_slots(client._masters, spec.groups[0].selectors) > 0
+    return client._ship_and_submit(spec, upload)
+
+
+def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
+    """Raises InvalidArgument, and the errors of `upload`."""
+    try:
+        return job_arguments(args, kwargs, lambda data: data if len(data) <= INLINE_BYTES_MAX else upload.add(data))
+    except TiflowError:
+        raise
+    except Exception as error:  # a user's __reduce__ may raise anything
+        raise InvalidArgument(f"the arguments of the job cannot be pickled: {describe(error)}") from error
+
+
+def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload) -> JobSpec:
+    """Return a job that is not shipped yet. Raises InvalidArgument, and the errors of `upload`."""
+    submission.check_imported()
+    given = checked(job._job_options(), JobOptions)
+    work, _, attachments = submission.python_work(job._function, (), None, upload)
+    has_files = bool(given.get("working_dir", running.working_dir))
+    packed = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
+    version = hashlib.sha256(packed + work.pickled).hexdigest()[:8]
+    work = replace(work, durable=True, modules=packed, python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
+    if len(packed) > MODULES_INLINE_BYTES_MAX:
+        work = _with_blob(client, work, packed, upload)
+        attachments += (Attachment(work.modules),)  # type: ignore[arg-type]
+    group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
+    labels = {"function": specs.name_of(job._function)} | ({} if has_files else {"version": version})
+    given["labels"] = labels | dict(given.get("labels", {}))
+    return in_project(
+        job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
+    )
+
+
+def _with_blob(client: Client, work: Python, packed: bytes, upload: Upload) -> Python:
+    """The client keeps the newest modules in the cluster, so that further jobs need no upload."""
+    known = _uploaded.setdefault(client, {}).get(upload.project)
+    if known is None or known[0] != packed or any(map(upload.blobs.confirm, known[2].leases)):
+        own = upload.another()
+        blob = own.add(packed, name="the modules of the job")
+        own.flush()
+        known = _uploaded[client][upload.project] = packed, blob, own
+    upload.used.append(known[2])
+    return replace(work, modules=known[1])
+
+
+@lru_cache(maxsize=16)
+def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
+    """Pack the modules that this process has imported from the user's directories."""
+    directories, found = last_resort.split(path)[0], {}
+    for name, module in sys.modules.copy().items():
+        package = name.partition(".")[0]
+        if package in ("tiflow", *MAIN_NAMES) or not issubclass(type(module), ModuleType):
+            continue
+        namespace = object.__getattribute__(module, "__dict__")  # does not load a lazy module
+        file, spec = namespace.get("__file__"), namespace.get("__spec__")
+        starts = tuple(os.path.join(one, package) for one in directories)
+        if isinstance(file, str) and file.endswith(".py") and file.startswith(starts):
+            if name not in _sources or _sources[name][0] is not spec:
+                try:
+                    _sources[name] = spec, file, modules.source_of(file, spec)
+                except OSError:  # it was deleted; only a job that imports it fails
+                    continue
+            found[name] = _sources[name][1:]
+    if (size := sum(len(source) for _, source in found.values())) > SOURCES_BYTES_MAX:
+        raise InvalidArgument(
+            f"the modules of this program have {terminal.size(size)}, and a job can have "
+            f"{terminal.size(SOURCES_BYTES_MAX)} of them; give it working_dir or env instead"
+        )
+    return modules.pack(found)
+
+
+@cache
+def own_upload(project: str) -> Upload:
+    """Return the upload of a worker process, which keeps its blobs until the leader has seen their steps."""
+    return Client()._new_upload(project)

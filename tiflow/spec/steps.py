@@ -1,0 +1,120 @@
+"""The steps of durable jobs, and the messages between their processes and the leader.
+
+A step is something that the function of a job does once: a call of a task, another job, a sleep, or a wait for a
+signal. Steps are numbered from 1, in the order in which the function begins them.
+"""
+
+from typing import Annotated, ClassVar, Final, TypeAlias
+
+from msgspec import Meta
+
+from tiflow.spec.model import DAY_MS, ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.record import Record
+
+CALL: Final = "call"
+JOB: Final = "job"
+SLEEP: Final = "sleep"
+SIGNAL: Final = "signal"
+END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
+
+ANY: Final = -1  #: as the number of an awaited step: whichever ends next
+TIMED_OUT: Final = "timed out"  #: the error of a wait for a signal that has not come
+NAME_CHARS_MAX = 128
+NEEDS_MAX = 20_000  #: futures among the arguments of one call
+BEGIN_MAX = 1_000  #: steps in one request
+REQUEST_BYTES_MAX = 2 << 20
+WAIT_MS_MAX = 3_650 * DAY_MS
+LINGER_MS_MAX = 2_000
+
+Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
+Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+Data: TypeAlias = Annotated[bytes, Meta(max_length=INLINE_BYTES_MAX)] | Blob
+
+
+class StepSpec(Record, frozen=True):
+    """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
+
+    since: ClassVar[int] = 5
+
+    number: Number
+    kind: Annotated[str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{END})$")]
+    name: Name = ""  #: of the task, the job or the signal
+    digest: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: of the arguments
+    line: Name = ""  #: FILE:LINE of the function that has begun it
+    #: steps that must end before a call starts. Of END: the failed steps that a retry of the job repeats
+    needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
+    wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
+
+
+class Outcome(Record, frozen=True):
+    """How a step has ended."""
+
+    since: ClassVar[int] = 5
+
+    #: the value or the exception, as `calls.call` encodes it; of a signal, as `calls.encode` does. Empty for a sleep,
+    #: and for errors that are no exceptions, such as a crash
+    data: Data = b""
+    error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "": it has succeeded
+
+
+class Step(Record, frozen=True):
+    """A step in the replicated state. Once it has an outcome, it does not change. Times are wall clock."""
+
+    since: ClassVar[int] = 5
+
+    spec: StepSpec
+    order: int  #: increases within its job whenever a step begins or ends
+    began_at_ms: Millis
+    attempt: int  #: that has ended it; before that, the first one of its task
+    outcome: Outcome | None = None
+    ended_at_ms: Millis = 0
+    group: str = ""  #: with `index`: the task that runs it; "": it has none
+    index: int = 0
+    met: int = 0  #: position of the first of `spec.needs` that had not ended when they were last checked
+    child_uid: int = 0
+    child_id: str = ""
+
+    @property
+    def due_at_ms(self) -> Millis | None:
+        """When its time is over; None: it has no time, or has ended."""
+        return None if self.outcome or self.spec.wait_ms is None else self.began_at_ms + self.spec.wait_ms
+
+    @property
+    def needed(self) -> int:
+        """The step for which its task waits now; 0: none."""
+        return self.spec.needs[self.met] if self.outcome is None and self.met < len(self.spec.needs) else 0
+
+
+class StepRequest(Record, frozen=True):
+    """What a process of a job asks of the leader. Repeating it does no harm.
+
+    The job master begins steps, and gets those that have changed. The task of a step ends it, or without `outcome`
+    gets its step and then those that it needs.
+    """
+
+    after: Annotated[int, Meta(ge=0)] = 0  #: the last known `Step.order`; for the task of a step, how many it has
+    begin: Annotated[tuple[StepSpec, ...], Meta(max_length=BEGIN_MAX)] = ()
+    outcome: Outcome | None = None  #: of the only step in `begin`, or of the task's own
+    group: GroupSpec | None = None  #: has a task for each step in `begin`
+    has_failed: bool = False  #: whether the job master has run the only task of `group` once, which counts
+    child: JobSpec | None = None  #: the job of the only step in `begin`
+    awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must have; 0: none
+    #: how long the process waits for that. Then the job is suspended, and the process must exit
+    linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
+
+
+class StepReply(Record, frozen=True):
+    steps: tuple[Step, ...] = ()  #: by `order`, for the job master
+    more: bool = False  #: whether further ones did not fit
+    must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
+    error: str = ""  #: why the request was rejected
+    is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
+
+
+class StepPage(Record, frozen=True):
+    """Steps of a job, for clients."""
+
+    steps: tuple[Step, ...] = ()  #: by number
+    next: int = 0  #: first number of the next page; 0: there is none
+    total: int = 0
+    signals: dict[str, int] = {}  #: how many have come with each name that no step has taken yet
