@@ -122,9 +122,9 @@ engine_image:  ## Build the docker image dataflow:test
 	deployments/engine/run-engine.sh build
 
 .PHONY: wheel
-wheel: dev-setup  ## Build dist/tiflow-*.whl
-	rm -f dist/tiflow-*.whl
-	$(PY) -m pip --disable-pip-version-check --quiet wheel --no-deps --no-build-isolation -w dist .
+wheel: dev-setup  ## Build dist/tiflow-*.whl and dist/tiflow_client-*.whl
+	rm -f dist/tiflow-*.whl dist/tiflow_client-*.whl
+	$(PY) -m pip --disable-pip-version-check --quiet wheel --no-deps --no-build-isolation -w dist . packaging/client
 
 .PHONY: deploy_test
 deploy_test: dev-setup  ## Test the image and the docker-compose clusters on a real Docker engine (takes minutes)
@@ -137,8 +137,13 @@ k8s_test: dev-setup  ## Test the helm chart on a real Kubernetes with one node (
 	$(PY) -m tests.k8s.live $(K8S_ARGS)
 
 .PHONY: install_test
-install_test: dev-setup  ## Test install.sh: upgrade and rollback with running processes (takes minutes)
-	$(PY) -m pytest tests/deploy/installation.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
+install_test: dev-setup  ## Test install.sh with running processes, and pip with both distributions (takes minutes)
+	$(PY) -m pytest tests/deploy/installation.py tests/deploy/distributions.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
+
+.PHONY: windows_test
+windows_test: dev-setup  ## Test the client with a Python for Windows (needs wine and micromamba)
+	scripts/windows-python.sh
+	$(PY) -m pytest tests/deploy/windows.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 ##@ Release
 

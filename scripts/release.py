@@ -155,6 +155,8 @@ def check_programs() -> None:
 
 def build_packages(release: Release) -> None:
     run(sys.executable, "-m", "hatchling", "build", "--directory", release.out, cwd=release.source)
+    client = release.source / "packaging/client"
+    run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=client)
     shutil.copy(release.source / "requirements.lock", release.out)
 
 
@@ -424,7 +426,7 @@ def checked_out(version: str, repository: str) -> Iterator[Release]:
 def build(release: Release, key: str, base: str) -> None:
     (release.work / "probe").touch()
     sign(release.work / "probe", key)  # fail now, and not after the build
-    log("wheel, sdist and chart")
+    log("wheels, sdist and chart")
     build_packages(release)
     build_chart(release)
     log(f"base image {base}")

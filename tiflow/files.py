@@ -1,12 +1,15 @@
 """Operations on files that the standard library lacks. Standard library only: the guardian imports this."""
 
 import os
+import sys
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 
 
 def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make the names in a directory durable. Raises OSError."""
+    if sys.platform == "win32":  # cannot open directories
+        return
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

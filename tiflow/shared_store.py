@@ -11,6 +11,8 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 
+_NO_LINK_OR_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
+
 
 def check_is_url(url: str, key: str) -> None:
     """Raise InvalidArgument if the URL has no protocol."""
@@ -83,7 +85,7 @@ def get(url: str, size_bytes: int) -> bytes:
             raise FileNotFoundError(f"{url} is not a file of {size_bytes} bytes")
         if "file" in files.protocol:
             # the file may have been replaced by a link or a named pipe since the check
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            with open(os.open(path, os.O_RDONLY | _NO_LINK_OR_WAIT), "rb") as file:
                 return file.read(size_bytes) or b""
         data: bytes = files.cat_file(path, start=0, end=size_bytes)
     except OSError:
@@ -101,9 +103,9 @@ def remove(url: str) -> None:
 
 
 def _open(url: str) -> tuple[Any, str]:
-    from fsspec.core import url_to_fs
-
     try:
+        from fsspec.core import url_to_fs  # tiflow-client lacks it, and reads through executors
+
         files, path = url_to_fs(url)
     except (ImportError, ValueError) as error:
         raise OSError(f"{url}: {error}") from error

@@ -96,7 +96,9 @@ def test_tasks_get_exactly_their_packages_and_tiflow_still_works(cluster: Cluste
         return Answer(), found, child, spawned, nested, version("msgspec")
 
     look.__module__ = version.__module__ = "__main__"
-    with cluster.client().executor(env=["shop==1", "msgspec", "cloudpickle", "tiflow"], path=[]) as pool:
+    with cluster.client().executor(
+        env=["shop==1", "msgspec", "cloudpickle", "tiflow", "tiflow-client"], path=[]
+    ) as pool:
         answer, *rest = pool.submit(look).result(60)
 
     assert type(answer) is Answer

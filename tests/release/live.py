@@ -30,6 +30,7 @@ from tests.release.machine import HERE, Command, needed, run, try_run
 from tiflow import __version__ as VERSION
 
 NAME: Final = f"tiflow-{VERSION}"
+CLIENT_WHEEL: Final = f"tiflow_client-{VERSION}-py3-none-any.whl"
 IMAGE: Final = f"tiflow:{VERSION}"
 EMPTY: Final = "empty:test"  #: an image with Debian and Python, and nothing else
 HOST: Final = "192.0.2.1"  #: address of the registry in the namespace; helm 3 uses no TLS with 127.0.0.1
@@ -114,9 +115,10 @@ def only_the_signed_files_are_accepted(site: Site) -> None:
         assert code != 0, output
         assert words in output, output
 
-    (unsigned := download / f"{NAME}-1-py3-none-any.whl").touch()
-    refused(unsigned.name)
-    unsigned.unlink()
+    for name in (NAME, "tiflow_client"):
+        (unsigned := download / f"{name}-1-py3-none-any.whl").touch()
+        refused(unsigned.name)
+        unsigned.unlink()
     wheel = download / f"{NAME}-py3-none-any.whl"
     original = sha256(wheel)
     wheel.write_bytes(wheel.read_bytes() + b"x")
@@ -141,8 +143,8 @@ with checked_out({VERSION!r}, "tiflow") as release:
     shutil.move(release.out, {str(again)!r})
 """
     run(sys.executable, "-c", script, cwd=site.checkout)
-    for suffix in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar"):
-        assert sha256(again / f"{NAME}{suffix}") == sha256(site.dist / f"{NAME}{suffix}"), suffix
+    for name in (CLIENT_WHEEL, *(NAME + end for end in ("-py3-none-any.whl", ".tar.gz", ".tgz", "-chart.oci.tar"))):
+        assert sha256(again / name) == sha256(site.dist / name), name
 
 
 def pip_install(site: Site, file: str, *indexes: Path) -> None:

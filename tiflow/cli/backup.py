@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.command import command
+from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -32,6 +32,7 @@ def backup(data_dir: Path, file: Path) -> None:
     \b
     Example: tiflow raft backup data/master m0.backup
     """
+    only_on_linux()
     from tiflow.master.storage import backup_file
 
     save(backup_file.parts_of_member(data_dir / "raft"), file)
@@ -61,6 +62,7 @@ def verify(source: str) -> None:
     \b
     Example: tiflow cluster backup verify s3://bucket/tiflow
     """
+    only_on_linux()
     from tiflow.master.storage import backup_file
 
     with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
@@ -138,6 +140,7 @@ def restore(
       tiflow raft restore m0.backup --data-dir data/master --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240
     """
+    only_on_linux()
     from tiflow.config.master import load_master
     from tiflow.master.storage import backup_file
 

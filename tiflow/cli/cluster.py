@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from tiflow.cli.backup import restore, save, verify
-from tiflow.cli.command import Command, Group
+from tiflow.cli.command import Command, Group, only_on_linux
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields, span, when
 from tiflow.cli.paths import OutputPath
@@ -91,6 +91,7 @@ def backup(file: Path) -> None:
     \b
     Example: tiflow cluster backup tiflow-$(date +%F).backup
     """
+    only_on_linux()
     save(connect().backup(), file)
 
 

@@ -8,6 +8,7 @@ import click
 
 from tiflow.cli.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
 from tiflow.startup import importing
+from tiflow.systems import require_linux
 
 #: commands of other tools, and ours for the same purpose
 _HABITS = {
@@ -125,6 +126,12 @@ class CommandGroup(Group, Command):
 def command(name: str | None = None, **settings: Any) -> Callable[[Callable[..., Any]], Command]:
     """Like `click.command`, for a `Command`."""
     return click.command(name, Command, **settings)
+
+
+def only_on_linux() -> None:
+    """Refuse the current command on other systems, which lack the packages and system calls of servers."""
+    command = click.get_current_context().command_path
+    require_linux(f"`{command}`", "run it on another machine, in docker compose or in WSL (docs/install.md)")
 
 
 def _write_options(ctx: click.Context, formatter: click.HelpFormatter, title: str, options: Any) -> None:

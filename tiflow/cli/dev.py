@@ -1,7 +1,6 @@
 """`tiflow dev`: a cluster as child processes of this process."""
 
 import ctypes
-import fcntl
 import json
 import os
 import shlex
@@ -21,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from tiflow.cli.command import command
+from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.ui import open_browser, write_login_page
 from tiflow.client.contexts import read_config
@@ -105,6 +104,7 @@ def dev(
       tiflow dev --open
       tiflow dev --masters 1 --executors 4 --slots 2 --data-dir ./dev
     """
+    only_on_linux()
     if masters % 2 == 0:
         raise InvalidArgument(
             f"--masters = {masters}: must be 1, 3, 5 or 7 (an even number tolerates no more failures than one master "
@@ -366,6 +366,8 @@ def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack
 
 def _lock(directory: Path, stack: ExitStack) -> None:
     """Make sure that only one `tiflow dev` uses the directory."""
+    import fcntl  # not earlier: Windows imports this module to refuse the command
+
     lock = stack.enter_context((directory / "lock").open("wb"))
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow.cli.command import Group
+from tiflow.cli.command import Group, only_on_linux
 from tiflow.cli.connection import connect
 from tiflow.cli.executor_drain import drain, undrain
 from tiflow.cli.executor_status import get, list_, log_, tasks
@@ -46,6 +46,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
     """
     if ctx.invoked_subcommand is not None:
         return 0
+    only_on_linux()
     from tiflow.config.executor import load_executor
 
     settings = load_executor(config, **overrides)

@@ -4,6 +4,7 @@ The modules named in COMMANDS are imported when their command is used. That keep
 executor start its guardian before gRPC is loaded.
 """
 
+import io
 import os
 import sys
 import traceback
@@ -114,6 +115,8 @@ def main(args: Sequence[str] | None = None) -> int:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed, as by `>&-`
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115
+    if sys.platform == "win32" and isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # files and pipes would get a code page, which lacks most characters
     try:
         code: Any = cli.main(args=args, prog_name="tiflow", standalone_mode=False)
         sys.stdout.flush()

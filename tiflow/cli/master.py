@@ -2,7 +2,7 @@
 
 import click
 
-from tiflow.cli.command import command
+from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import print_data, print_table
 from tiflow.startup import importing
 
@@ -66,6 +66,7 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
       tiflow master --config conf/master.toml --addr 0.0.0.0:10240 --advertise-addr ip0:10240 \\
           --peers ip0:10240,ip1:10240,ip2:10240 --ca-path ca.pem --ca-key-path ca-key.pem
     """
+    only_on_linux()
     from tiflow.config.master import load_master
     from tiflow.config.timings import timings
 

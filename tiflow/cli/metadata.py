@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.command import Group
+from tiflow.cli.command import Group, only_on_linux
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, print_data, print_fields
 
@@ -50,6 +50,7 @@ def migrate(config: str | None, url: str | None, to: str, *, sql: bool) -> None:
     Example, before a downgrade of tiflow:
       tiflow metadata migrate --url mysql+pymysql://tiflow:secret@db/tiflow --to 0001
     """
+    only_on_linux()
     from tiflow.meta import schema
 
     with _engine(config, url) as engine:
@@ -71,6 +72,7 @@ def status(config: str | None, url: str | None) -> int:
     \b
     Example: tiflow metadata status --config master.toml
     """
+    only_on_linux()
     from tiflow.meta import schema
     from tiflow.meta.store import read_projection
     from tiflow.meta.tables import shown

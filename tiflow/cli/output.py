@@ -40,6 +40,8 @@ def print_error(error: object) -> None:
 
 def end_with_reader() -> None:
     """Exit when the program that reads stdout does, as `head` may. A command that waits would not notice it."""
+    if sys.platform != "linux":  # others have no `poll`, or do not report this with it
+        return
     import select
     import threading
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.cli.command import command
+from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields, print_table
 from tiflow.terminal import size
 
@@ -41,6 +41,7 @@ def log(directory: str, first: int | None, last: int | None, limit: int) -> int:
       tiflow raft log /var/lib/tiflow/master
       tiflow raft log ./data/master --from 1200 --to 1300 --json
     """
+    only_on_linux()
     from tiflow.raft.inspect import inspect
 
     with inspect(Path(directory)) as found:

@@ -76,7 +76,8 @@ def print_token(text: str) -> None:
     from tiflow.security.tokens import parse
 
     with suppress(OSError, ValueError):
-        if stat.S_ISREG((found := os.fstat(sys.stdout.fileno())).st_mode) and not found.st_size:
+        found = os.fstat(sys.stdout.fileno())
+        if sys.platform != "win32" and stat.S_ISREG(found.st_mode) and not found.st_size:
             os.fchmod(sys.stdout.fileno(), found.st_mode & 0o700)
     if not print_data({"id": parse(text)[0], "token": text}, [text]):
         echo(text)

@@ -77,4 +77,4 @@ def _private_url(login_url: str) -> str:
 
 def _has_display() -> bool:
     """Without one, `webbrowser` starts a text browser, which cannot show the dashboard."""
-    return sys.platform == "darwin" or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))
+    return sys.platform in ("darwin", "win32") or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))

@@ -46,6 +46,7 @@ from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
+from tiflow.spec.paths import absolute
 from tiflow.spec.views import JobInfo
 from tiflow.startup import Deferred
 from tiflow.values import parse_addresses
@@ -388,7 +389,7 @@ class Client(JobMethods):
             raise InvalidArgument(f'function = {function!r}: must be a function, or its name as "module:name"')
         if isinstance(path, str | os.PathLike):
             path = [path]
-        paths = None if path is None else [os.path.abspath(entry) for entry in path]
+        paths = None if path is None else [absolute(entry) for entry in path]
         submission.check_imported()
         with self._upload_for(given) as upload:
             work, blocks, attachments = submission.python_work(function, items, paths, upload)
@@ -499,7 +500,7 @@ class Client(JobMethods):
             ResourceExhausted: A quota of the project is reached.
         """
         given = checked(options, JobOptions)
-        work = master_work(type, config or {}, tuple(os.path.abspath(entry) for entry in path))
+        work = master_work(type, config or {}, tuple(absolute(entry) for entry in path))
         group = group_spec(MASTER_GROUP, work, given)
         group = replace(group, selectors=(*group.selectors, advertised(type)))
         return self.submit(job_spec((group,), given, open=True), project=given.get("project", ""))

@@ -27,6 +27,7 @@ from tiflow.client.task import Arguments
 from tiflow.client.unread import Unread
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.own_task import own_task
+from tiflow.systems import after_fork
 from tiflow.values import parse_address
 
 T = TypeVar("T")
@@ -232,4 +233,4 @@ def _close_at_exit() -> None:
 
 
 atexit.register(_close_at_exit)
-os.register_at_fork(after_in_child=_open.clear)
+after_fork(_open.clear)

@@ -1,8 +1,8 @@
 """Contexts: clusters with their credentials, by name, in ~/.config/tiflow/config.toml."""
 
-import fcntl
 import os
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -64,7 +64,7 @@ def context_names() -> list[str]:
 def read_config() -> Config:
     """Return the content of the file, which need not exist. Raises InvalidArgument."""
     config, path = _checked(_read_tree()), config_path()
-    if config.contexts and (mode := path.stat().st_mode & 0o777) & 0o066:
+    if config.contexts and sys.platform != "win32" and (mode := path.stat().st_mode & 0o777) & 0o066:
         _warn_once(f"warning: other users have access to {path} (mode {mode:o}); run `chmod 600 {path}`")
     return config
 
@@ -78,13 +78,25 @@ def edit_config() -> Iterator[dict[str, Any]]:
     path = Path(os.path.realpath(config_path()))  # a link to it must survive
     config_dir().mkdir(0o700, parents=True, exist_ok=True)
     with open(os.open(config_dir() / "config.lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        _lock(lock.fileno())
         tree = _read_tree()
         _tables(tree)
         document = tomlkit.parse(path.read_text(encoding="utf-8-sig") if path.exists() else "")
         yield document
         _checked(document.unwrap())
         write_file(path, tomlkit.dumps(document).encode())
+
+
+def _lock(fd: int) -> None:
+    """Lock a file until it is closed. Raises OSError, on Windows also after waiting for 10 s."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        msvcrt.locking(fd, msvcrt.LK_LOCK, 1)
+    else:
+        import fcntl
+
+        fcntl.flock(fd, fcntl.LOCK_EX)
 
 
 def check_context(name: str, context: Context, prefix: str) -> Context:

@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from tiflow.spec.paths import with_slashes
+
 _TOKEN = re.compile(
     r"(?P<directories>(?<![^/])\*\*+/)|(?P<rest>(?<![^/])\*\*+\Z)|(?P<name>\*+)|(?P<one>\?)"
     r"|\[(?P<negation>[!^]?+)(?P<set>\]?+(?:\[:\w*:\]|\\.|[^\]\\])*+)\]|(?P<invalid>\[|\\\Z)|\\?(?P<literal>.)",
@@ -47,7 +49,8 @@ def is_ignored(path: str, rules: tuple[Rule, ...], *, is_directory: bool) -> boo
     directory = name = ""
     for rule in reversed(rules):
         if rule.directory != directory:
-            directory, name = rule.directory, os.fsencode(path.removeprefix(rule.directory)).decode(_BYTES)
+            directory = rule.directory
+            name = os.fsencode(with_slashes(path.removeprefix(directory))).decode(_BYTES)
         if (is_directory or not rule.only_directories) and rule.pattern.fullmatch(name):
             return rule.ignores
     return False

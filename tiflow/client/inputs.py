@@ -4,6 +4,7 @@ import glob
 import io
 import os
 import pickle
+import posixpath
 import stat
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.items import item_text
 from tiflow.spec.model import TASK_FILES_MAX, Files, GroupSpec
+from tiflow.spec.paths import for_executors, with_slashes
 from tiflow.spec.python.encoding import Pickled
 
 FILES_MAX = 1_000_000  #: inputs of all tasks of a group that depend on the task
@@ -97,13 +99,14 @@ def _stdin(text: str, file: str, base: str) -> list[Source]:
 
 def _matches(patterns: Sequence[str], base: str, start: str) -> list[Source]:
     found: dict[str, Source] = {}
-    for pattern in patterns:
-        if not pattern or pattern.startswith("/") or ".." in pattern.split("/") or "\0" in pattern:
+    for pattern in map(with_slashes, patterns):
+        if not pattern or for_executors(pattern).startswith("/") or ".." in pattern.split("/") or "\0" in pattern:
             raise InvalidField("inputs", f"must be a relative name below {base}, which tasks use, too", pattern)
         is_found = False
         for name in glob.iglob(pattern, root_dir=base, recursive=True):
             is_found = True
-            for source in _below(os.path.normpath(os.path.join(start, name)), os.path.join(base, name)):
+            sent_name = posixpath.normpath(posixpath.join(start, with_slashes(name)))
+            for source in _below(sent_name, os.path.join(base, name)):
                 found[source.name] = source
                 if len(found) > TASK_FILES_MAX:
                     reason = f"must be at most {TASK_FILES_MAX} files for a task; send an archive of them"
@@ -128,4 +131,4 @@ def _below(name: str, path: str) -> Iterator[Source]:
         else:
             yield Source(packs.DIRECTORY, name)
             parents = (*parents, identity)
-            pending += [(os.path.normpath(f"{name}/{one}"), f"{path}/{one}", parents) for one in os.listdir(path)]
+            pending += [(posixpath.normpath(f"{name}/{one}"), f"{path}/{one}", parents) for one in os.listdir(path)]

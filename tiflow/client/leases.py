@@ -13,6 +13,7 @@ from tiflow.errors import TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.blobs import BLOBS_PER_REQUEST
+from tiflow.systems import after_fork
 
 RENEWALS = 6  #: per duration of a lease; a new leader must hear of it within one
 END_S_MAX = 1.0  #: for the request that ends leases; else they expire
@@ -117,4 +118,4 @@ def _forget_after_fork() -> None:
         leases._reset()
 
 
-os.register_at_fork(after_in_child=_forget_after_fork)
+after_fork(_forget_after_fork)

@@ -10,8 +10,10 @@ from contextlib import contextmanager
 
 from tiflow.client.target import CREDENTIAL_VARIABLES
 from tiflow.errors import FailedPrecondition
+from tiflow.systems import require_full_package, require_linux
 
 SLOTS_MIN, SLOTS_MAX = 4, 256
+_NAME_ONE = "name a cluster with TIFLOW_MASTER_ADDRS or a context"
 _NAMES = ("TIFLOW_MASTER_ADDRS", "TIFLOW_CONTEXT")  #: variables that name another cluster
 
 
@@ -21,8 +23,8 @@ def local_cluster() -> Iterator[str]:
 
     They also stop if this process is killed. Raises FailedPrecondition.
     """
-    if sys.platform != "linux":
-        raise FailedPrecondition("a local cluster needs Linux; name a cluster with TIFLOW_MASTER_ADDRS or a context")
+    require_linux("a local cluster", f"{_NAME_ONE}: one on other machines, in docker compose or in WSL")
+    require_full_package("a local cluster", _NAME_ONE)
     if found := list(filter(os.environ.get, CREDENTIAL_VARIABLES)):
         raise FailedPrecondition(f"{found[0]} belongs to another cluster; unset it to start a local one")
     slots, pid = min(max(SLOTS_MIN, len(os.sched_getaffinity(0))), SLOTS_MAX), os.getpid()

@@ -17,6 +17,7 @@ import tomlkit
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, PROJECT, TREE
+from tiflow.spec.paths import for_executors, with_slashes
 
 UNKNOWN_VERSION = "0+unknown"
 #: the keys of [tool.uv] that describe a project. The others are settings
@@ -52,7 +53,7 @@ class LocalProjects:
     def name_of(self, path: str) -> str:
         """Return the name of a path in the blob, when all have been added. It is the same for each checkout."""
         top = os.path.commonpath([path, *map(os.path.dirname, self._files)])
-        return os.path.normpath(f"{TREE}/{os.path.relpath(path, top)}")
+        return with_slashes(os.path.normpath(f"{TREE}/{os.path.relpath(path, top)}"))
 
     def files(self) -> dict[str, bytes]:
         return {self.name_of(path): data for path, data in sorted(self._files.items())}
@@ -65,14 +66,14 @@ class LocalProjects:
         project = dict(table(document, "project"))
         dynamic = str(project.pop("dynamic", ""))
         code = os.path.realpath(f"{directory}/src" if _has_src(directory) else directory)
-        own = {"code": code}
+        own = {"code": for_executors(code)}
         if not project or ("'dependencies'" in dynamic and not self._is_locked and directory != self._own):
             own["error"] = f"{directory} has no dependencies in [project] of its {PROJECT}; list them there"
         elif self._working_dir and not Path(code).is_relative_to(self._working_dir):
             error = f"{directory} is not in working_dir; send a directory that contains it"
             own = {"code": ""} if directory == self._own else {"error": error}
         elif self._working_dir:
-            own["code"] = os.path.relpath(code, self._working_dir)
+            own["code"] = with_slashes(os.path.relpath(code, self._working_dir))
         if project and "version" not in project:
             project["version"] = _installed_version(str(project.get("name")), directory)
         backend = {"requires": [], "build-backend": BACKEND, "backend-path": ["."]}

@@ -5,13 +5,16 @@ import os
 import sys
 from types import ModuleType
 
+from tiflow.spec.paths import NOWHERE, for_client, with_slashes
+
 
 class OwnModules:
     """The modules that this process has imported from `directories`, or from the `working_dir` that was sent."""
 
     def __init__(self, directories: tuple[str, ...], working_dir: str = "") -> None:
         self._directories = directories
-        self._sent = (f"{working_dir}/", f"{os.path.realpath(working_dir)}/") if working_dir else ()
+        working_dir = for_client(working_dir)
+        self._sent = (working_dir + os.sep, os.path.realpath(working_dir) + os.sep) if working_dir else ()
         self._seen: set[str] = set()
         self._modified_ns: dict[str, int] = {}  #: by file
         self._edits = 0
@@ -27,7 +30,7 @@ class OwnModules:
         self._modified_ns = now
         if len(self._seen) != len(sys.modules):
             self._add_new()
-        return (*self._directories, f"{os.devnull}/edit-{self._edits}") if self._edits else self._directories
+        return (*self._directories, f"{NOWHERE}/edit-{self._edits}") if self._edits else self._directories
 
     def _note_edits(self, files: list[str]) -> None:
         sent = [file for file in files if file.startswith(self._sent)]
@@ -49,7 +52,7 @@ class OwnModules:
 
     def _is_own(self, file: str, package: str) -> bool:
         if file.startswith(self._sent):
-            return "/site-packages/" not in file  # a virtual environment in the project
+            return "/site-packages/" not in with_slashes(file)  # a virtual environment in the project
         return file.startswith(tuple(f"{one}/{package}" for one in self._directories))
 
 

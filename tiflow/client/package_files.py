@@ -2,6 +2,7 @@
 
 import os
 import re
+from contextlib import suppress
 from typing import Any
 
 import tomlkit
@@ -47,9 +48,10 @@ def read_package_files(path: str, working_dir: str = "") -> bytes:
         texts = _settings(workspace_of(directory), is_locked=name == LOCK)
         texts[PYTHONS] = str(table(read_toml(f"{directory}/{PROJECT}"), "project").get("requires-python", ""))
         if name == LOCK:
-            from tiflow.client.stale_lock import warn_if_stale  # only now, because it imports packaging
+            with suppress(ModuleNotFoundError):  # it imports packaging, which tiflow-client lacks
+                from tiflow.client.stale_lock import warn_if_stale
 
-            warn_if_stale(path, _read(path).replace("\r\n", "\n"), _read(f"{directory}/{PROJECT}"))
+                warn_if_stale(path, _read(path).replace("\r\n", "\n"), _read(f"{directory}/{PROJECT}"))
             local.add(path)
         else:
             texts[REQUIREMENTS] = f"-e ./{local.name_of(directory)}"

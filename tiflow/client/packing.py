@@ -1,6 +1,7 @@
 """Puts files of this machine into packs (`tiflow.spec.packs`), and adds these to an upload."""
 
 import os
+import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -36,7 +37,12 @@ class Source(NamedTuple):
 
 
 def file_source(name: str, path: str, status: os.stat_result) -> Source:
-    return Source(packs.PROGRAM if status.st_mode & 0o100 else packs.FILE, name, path, status.st_size)
+    """Raises OSError."""
+    is_program = bool(status.st_mode & 0o100)
+    if sys.platform == "win32":  # has no such permission
+        with open(path, "rb") as file:
+            is_program = file.read(4).startswith((b"#!", b"\x7fELF"))
+    return Source(packs.PROGRAM if is_program else packs.FILE, name, path, status.st_size)
 
 
 class Packer:

@@ -28,8 +28,10 @@ from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
+from tiflow.spec.paths import absolute
 from tiflow.spec.python import calls, versions
 from tiflow.spec.validate import check_group
+from tiflow.systems import after_fork
 
 __all__ = ["BrokenPool", "PoolExecutor", "PoolOptions", "TaskFailed"]
 
@@ -190,7 +192,7 @@ def _template(options: Mapping[str, Any], upload: Upload) -> GroupSpec:
     initializer = _initializer(options.get("initializer"), options.get("initargs", ()), Packer(upload))
     work = Call(
         functions=(),
-        path=tuple(import_path() if path is None else [os.path.abspath(entry) for entry in path]),
+        path=tuple(import_path() if path is None else [absolute(entry) for entry in path]),
         python=versions.PYTHON,
         cloudpickle=calls.CLOUDPICKLE,
         initializer=attachments.encode(initializer),
@@ -249,4 +251,4 @@ def _detach_after_fork() -> None:
 
 
 atexit.register(_wait_at_exit)
-os.register_at_fork(after_in_child=_detach_after_fork)
+after_fork(_detach_after_fork)

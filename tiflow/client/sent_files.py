@@ -4,6 +4,7 @@ import hashlib
 import importlib.util
 import marshal
 import os
+import posixpath
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -14,11 +15,13 @@ from msgspec.structs import replace
 
 from tiflow.client import inputs, working_dir
 from tiflow.client.packing import Packer, Source
+from tiflow.client.sent_paths import with_paths_of_executors
 from tiflow.client.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec import packs, placeholders
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import Call, Command, Files, Framework, GroupSpec, Python, Work
+from tiflow.spec.paths import NOWHERE, is_of_executors, with_slashes
 from tiflow.spec.validate import check_files
 
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
@@ -31,7 +34,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
     files = group.files
     if files is None or files.is_sent:
         return group
-    check_files(group)
+    check_files(with_paths_of_executors(group))
     if not upload.is_available:
         raise FailedPrecondition(
             "working_dir, inputs and stdin need a newer cluster; upgrade all masters and executors, then run "
@@ -55,7 +58,7 @@ def ship_files(group: GroupSpec, upload: Upload) -> GroupSpec:
         raise InvalidArgument(f"{error.filename}: cannot be sent to the tasks: {error.strerror or error}") from None
     if isinstance(work, Framework):  # an update replaces the workers if their path differs
         digest = hashlib.sha256(repr(packer.attachments).encode())
-        work = replace(work, path=(*work.path, f"{os.devnull}/{digest.hexdigest()[:16]}"))
+        work = replace(work, path=(*work.path, f"{NOWHERE}/{digest.hexdigest()[:16]}"))
     files = replace(files, has_src=_has_src({source.name for source in code}))
     return replace(
         group,
@@ -120,7 +123,7 @@ class _Places:
                 raise InvalidField("argv", reason, program)
         if (name := self._name_of(cwd)) is not None:
             cwd = self._from_start(name)
-        elif os.path.isabs(cwd):
+        elif os.path.isabs(cwd) or is_of_executors(cwd):
             raise InvalidField("cwd", f"must be in {self.root}, of which tasks get a copy", cwd)
         return replace(work, argv=(program, *work.argv[1:]), cwd=cwd)
 
@@ -134,20 +137,19 @@ class _Places:
 
     def _name_of(self, path: str) -> str | None:
         """Return the name of a path in the copy; None if it is not part of it."""
-        if not os.path.isabs(path):
+        if not os.path.isabs(path) or is_of_executors(path):
             return None
         path = os.path.normpath(path)
         # `root` has no links, and `path` may have some on its way there
         for parent in reversed([PurePath(path), *PurePath(path).parents]):
             if (real := PurePath(os.path.realpath(parent))).is_relative_to(self.root):
                 inside = str(real / os.path.relpath(path, parent))
-                return (
-                    None if working_dir.is_in_environment(inside, self.root) else os.path.relpath(inside, self.root)
-                )
+                name = with_slashes(os.path.relpath(inside, self.root))
+                return None if working_dir.is_in_environment(inside, self.root) else name
         return None
 
     def _from_start(self, name: str) -> str:
-        return os.path.relpath(f"/{name}", f"/{self.start}")
+        return posixpath.relpath(f"/{name}", f"/{self.start}")
 
 
 def _has_src(names: set[str]) -> bool:
@@ -161,9 +163,9 @@ def _bytecode(code: Sequence[Source]) -> Iterator[Source]:
         if source.name.endswith(".py") and COMPILED_BYTES_MIN <= source.size_bytes <= left:
             left -= source.size_bytes
             if data := _compile(source.name, source.read()):
-                directory, name = os.path.split(source.name)
+                directory, name = posixpath.split(source.name)
                 name = f"{name.removesuffix('.py')}.{sys.implementation.cache_tag}.pyc"
-                yield Source(packs.FILE, os.path.join(directory, packs.BYTECODE_DIR, name), "", len(data), data)
+                yield Source(packs.FILE, posixpath.join(directory, packs.BYTECODE_DIR, name), "", len(data), data)
 
 
 @lru_cache(COMPILED_BYTES_MAX // COMPILED_BYTES_MIN // 4)

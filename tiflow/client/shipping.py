@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from tiflow.client import submission
+from tiflow.client.sent_paths import with_paths_of_executors
 from tiflow.client.uploads import Upload
 from tiflow.spec.items import paginate
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, GroupSpec, JobSpec, Python
@@ -24,7 +25,7 @@ def ship(group: GroupSpec, upload: Upload) -> GroupSpec:
         from tiflow.client.sent_files import ship_files  # only now: most jobs do not need it
 
         group = ship_files(group, upload)
-    return _with_pages(_with_packages(group, upload), upload)
+    return _with_pages(with_paths_of_executors(_with_packages(group, upload)), upload)
 
 
 def _with_pages(group: GroupSpec, upload: Upload) -> GroupSpec:

@@ -34,7 +34,7 @@ from tiflow.spec.model import (
 )
 from tiflow.spec.python import calls, last_resort, pickler, running, versions
 from tiflow.spec.python.encoding import Pickled, encode_plain
-from tiflow.spec.selectors import matches
+from tiflow.spec.selectors import can_match, matches
 from tiflow.spec.validate import check_job
 
 ITEM_BYTES_MAX = 1 << 20  #: a larger item is a blob of its own; smaller ones share pages
@@ -174,7 +174,9 @@ def import_path(more: Sequence[str] = ()) -> list[str]:
     installed = {os.path.abspath(root) for root in (*roots, *site.getsitepackages(), site.getusersitepackages())}
     found = [os.path.abspath(entry) for entry in (*sys.path, *more) if os.path.isdir(entry or ".")]
     installed.add(f"{os.path.dirname(os.path.dirname(__file__))}/exec")  # on the path of tasks with `env`
-    own = [entry for entry in found if not any(entry == root or entry.startswith(f"{root}/") for root in installed)]
+    own = [
+        entry for entry in found if not any(entry == root or entry.startswith(root + os.sep) for root in installed)
+    ]
     packages = [entry for entry in found if entry in installed and entry.endswith("-packages")]
     return list(dict.fromkeys(own + last_resort.entries(packages)))
 
@@ -182,7 +184,7 @@ def import_path(more: Sequence[str] = ()) -> list[str]:
 def usable_slots(masters: MasterChannel, selectors: tuple[Selector, ...]) -> int:
     """Count the slots of matching executors. Raises FailedPrecondition if all run another minor version of Python."""
     listed = masters.call(ListExecutors())
-    others = tuple(selector for selector in selectors if selector.key != versions.LABEL)
+    others = tuple(selector for selector in selectors if selector.key != versions.LABEL and can_match(selector))
     matching = [each for each in listed if each.state == "alive" and matches(others, each.labels)]
     found = {each.labels[versions.LABEL] for each in matching}
     if found and versions.PYTHON not in found:

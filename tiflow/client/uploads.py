@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any, Self
+from typing import Any, BinaryIO, Self
 
 from tiflow.client.blobs import Blobs, Read
 from tiflow.client.leases import Lease
@@ -82,7 +82,7 @@ class Upload:
                 return self.add(file.read(), name=name or path)
             blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
             if not (blob in self._known or self._dry_run):
-                self._send({blob: partial(_read_file, file.fileno())}, name or path)
+                self._send({blob: partial(_read_file, file, threading.Lock())}, name or path)
         return blob
 
     def flush(self) -> None:
@@ -107,7 +107,10 @@ def _read_views(views: Sequence[memoryview], starts: Sequence[int], offset: int,
     return b"".join(views[at][max(0, offset - starts[at]) : offset + size - starts[at]] for at in range(first, last))
 
 
-def _read_file(fd: int, offset: int, size: int) -> bytes:
-    if len(data := os.pread(fd, size, offset)) < size:
+def _read_file(file: BinaryIO, lock: threading.Lock, offset: int, size: int) -> bytes:
+    with lock:  # Windows has no `os.pread`
+        file.seek(offset)
+        data = file.read(size)
+    if len(data) < size:
         raise InvalidArgument("it has changed meanwhile")
     return data

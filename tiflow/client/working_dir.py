@@ -17,6 +17,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.spec import packs
 from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.paths import for_executors, with_slashes
 
 FILES_MAX = 10_000  #: each command copies them
 BYTES_MAX = 512 << 20
@@ -80,7 +81,7 @@ def _walk(root: str) -> Iterator[Source]:
                 os.path.isdir(found.path) and _is_one_of(found.path, _ENVIRONMENTS + _DATA_DIRS)
             ):
                 continue
-            name, status = found.path[len(root) :].lstrip("/"), found.stat(follow_symlinks=False)
+            name, status = with_slashes(found.path[len(root) :]).lstrip("/"), found.stat(follow_symlinks=False)
             if stat.S_ISLNK(status.st_mode) and _is_stored(os.readlink(found.path)):
                 status = found.stat()
             if is_directory:
@@ -96,9 +97,9 @@ def _link_target(link: str, root: str) -> str:
     """A link into the directory leads into the copy. Other absolute links name a place on the executors."""
     written, target = os.readlink(link), os.path.realpath(link)
     if Path(target).is_relative_to(root):
-        return os.path.relpath(target, os.path.dirname(link))
+        return with_slashes(os.path.relpath(target, os.path.dirname(link)))
     if os.path.isabs(written) or Path(os.path.normpath(Path(link).parent / written)).is_relative_to(root):
-        return written
+        return with_slashes(for_executors(written))
     raise InvalidArgument(
         f"{link}: is a link to {written}, which is outside of the directory that is sent, {root}; send a directory "
         "that contains both, or list the link in .tiflowignore and name it in inputs, which follow links"

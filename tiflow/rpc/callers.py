@@ -4,6 +4,7 @@ import getpass
 import inspect
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing
 from functools import lru_cache
@@ -34,8 +35,8 @@ def own_name() -> str:
     """Return the name that a client sends: user@host."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # the user of a container may have no name
-        user = str(os.getuid())
+    except (KeyError, OSError, ImportError):  # the user of a container may have no name; Windows has no `pwd`
+        user = "unknown" if sys.platform == "win32" else str(os.getuid())
     return printable(f"{user}@{socket.gethostname()}")
 
 

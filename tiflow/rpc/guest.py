@@ -5,7 +5,7 @@ certificates and tokens, clients with a token present this one. Servers accept i
 identity only from a certificate that their CA has signed (`Tls.identify`). It must never change.
 """
 
-from functools import cache
+import base64
 
 #: self-signed, and without the key usage for signing certificates: BoringSSL ignores CA:FALSE in a trusted one
 CERTIFICATE = b"""\
@@ -21,9 +21,7 @@ AiEAr45gjeU0WQU1oCd36pwTyXyGEfReZmyd3aOUHD78zqA=
 """
 
 
-@cache
 def key() -> bytes:
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
-    return ec.derive_private_key(2, ec.SECP256R1()).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    """Return its key as PEM: the number 2 on the curve P-256. tiflow-client has no `cryptography` to encode it."""
+    pkcs8 = bytes.fromhex("3041020100301306072a8648ce3d020106082a8648ce3d030107042730250201010420") + (2).to_bytes(32)
+    return b"-----BEGIN PRIVATE KEY-----\n%b-----END PRIVATE KEY-----\n" % base64.encodebytes(pkcs8)

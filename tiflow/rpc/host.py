@@ -1,7 +1,7 @@
 """What a master, an executor or a client reports about its own process and machine."""
 
 import os
-import resource
+import platform
 import sys
 from contextlib import suppress
 from typing import Any
@@ -13,14 +13,17 @@ from tiflow.spec.diagnosis import HostInfo
 
 def host_info(tls: Tls | None, data_dir: str = "", **more: Any) -> HostInfo:
     """Return what all processes know, with `more` fields."""
-    found: dict[str, Any] = {"files_max": resource.getrlimit(resource.RLIMIT_NOFILE)[0]}
+    found: dict[str, Any] = {}
     with suppress(OSError):
         found["files_open"] = os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))
-    with suppress(OSError):
-        disk = os.statvfs(data_dir)
-        found["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
+    if sys.platform != "win32":
+        import resource
+
+        found["files_max"] = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        with suppress(OSError):
+            disk = os.statvfs(data_dir)
+            found["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
     if tls is not None:
         found |= {"certificate_end_ms": int(tls.valid_until_s() * 1_000), "certificate_is_due": tls.expires_soon()}
-    system = os.uname()
-    kernel = f"{system.sysname} {system.release} {system.machine}"
+    kernel = f"{platform.system()} {platform.release()} {platform.machine()}"
     return HostInfo(version=__version__, python=sys.version.split()[0], kernel=kernel, **found | more)

@@ -10,6 +10,7 @@ import ipaddress
 import os
 import socket
 import ssl
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -152,7 +153,15 @@ class Tls(Struct, tag=True, dict=True):
             with suppress(ssl.SSLError, ValueError):
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=files.ca.decode("ascii"))
                 return [], []
-        from cryptography.hazmat.primitives.serialization import load_pem_private_key
+        try:
+            from cryptography.hazmat.primitives.serialization import load_pem_private_key
+        except ModuleNotFoundError:  # tiflow-client
+            if not self.cert_path:
+                raise InvalidArgument(f"ca-path = {self.ca_path}: must be a PEM certificate") from None
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: needs the package cryptography; run `pip install cryptography`, or "
+                "use a token"
+            ) from None
 
         authorities = _certificates("ca-path", self.ca_path, files.ca)
         if not self.cert_path:
@@ -221,7 +230,9 @@ class Tls(Struct, tag=True, dict=True):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
-        if self.cert_path:
+        if self.cert_path and sys.platform != "linux":  # a client
+            context.load_cert_chain(self.cert_path, self.key_path)
+        elif self.cert_path:
             with open(memory_file("tiflow-key"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
                 file.write(b"\n".join((files.key, files.chain)))
                 context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
@@ -261,8 +272,6 @@ class Tls(Struct, tag=True, dict=True):
 
     def _names_at(self, address: str) -> list[str]:
         """Return the hosts in a server's certificate. Raises OSError or ValueError if the CA did not sign it."""
-        from cryptography import x509
-
         host, _, port = address.rpartition(":")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(cadata=self._files().ca.decode("ascii", "ignore"))
@@ -271,7 +280,8 @@ class Tls(Struct, tag=True, dict=True):
         with socket.create_connection((host.strip("[]"), int(port)), CHECK_S_MAX) as raw:
             raw.settimeout(CHECK_S_MAX)
             with context.wrap_socket(raw) as shown:
-                return _names_of(x509.load_der_x509_certificate(shown.getpeercert(binary_form=True) or b""))
+                names: Any = (shown.getpeercert() or {}).get("subjectAltName", ())
+        return [name for kind, name in names if kind in ("DNS", "IP Address")]
 
     def is_for(self, context: Any, host: str) -> bool:
         """Whether the caller's certificate, in a call with this server context, is valid for `host`."""
@@ -318,7 +328,8 @@ class Tls(Struct, tag=True, dict=True):
             if process is not None:  # the log of a client would go to the output of its program
                 _log().error("certificates_not_renewed", throttle="tls", reason=str(error))
             return used
-        _log().info("certificates_renewed", cert_path=self.cert_path)
+        with suppress(ModuleNotFoundError):  # tiflow-client has no log
+            _log().info("certificates_renewed", cert_path=self.cert_path)
         return files
 
     def _owner(self, files: _Files) -> tuple[str, Principal]:

@@ -16,12 +16,14 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
+from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
-
-from cronsim import CronSim, CronSimError
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import CRON_CHARS_MAX, Millis
+
+if TYPE_CHECKING:
+    from cronsim import CronSim
 
 YEARS_MAX = 50  #: how far a time is searched; February 29 is a Monday at least every 40 years
 DAY_S = 86_400
@@ -180,7 +182,9 @@ class _Times:
         return int((datetime.fromtimestamp(at_s, self._zone).utcoffset() or timedelta()).total_seconds())
 
 
-def _parse(cron: str) -> CronSim:
+def _parse(cron: str) -> "CronSim":
+    from cronsim import CronSim, CronSimError  # not earlier: tiflow-client lacks it
+
     if len(cron) > CRON_CHARS_MAX:
         raise InvalidArgument(f"cron: must have at most {CRON_CHARS_MAX} characters, got {len(cron)}")
     try:

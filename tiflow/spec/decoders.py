@@ -4,7 +4,6 @@ msgspec stores the description of a Struct in its class before it is complete. A
 the process with a segmentation fault.
 """
 
-import os
 import threading
 from collections.abc import Callable
 from functools import cache
@@ -12,8 +11,10 @@ from typing import Any
 
 from msgspec import msgpack
 
+from tiflow.systems import after_fork
+
 _lock = threading.RLock()
-os.register_at_fork(after_in_child=_lock._at_fork_reinit)  # type: ignore[attr-defined]
+after_fork(lambda: _lock._at_fork_reinit())  # type: ignore[attr-defined]
 
 
 @cache

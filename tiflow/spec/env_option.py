@@ -7,6 +7,7 @@ from typing import Any
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import Packages
+from tiflow.spec.paths import absolute
 from tiflow.spec.rules import ID_CHARS
 
 _is_known_file = re.compile(
@@ -42,7 +43,7 @@ def parse_env(env: Any, directory: str | None, key: str = "env") -> Packages | N
         )
     if directory is None and (is_file or not text.startswith("/")):
         raise InvalidArgument(f"{key} = {text!r:.80}: files of the client cannot be read here; list the packages")
-    path = os.path.normpath(os.path.join(directory or "/", os.path.expanduser(text)))
+    path = absolute(os.path.expanduser(text), directory or "/")
     return Packages(file=path) if is_file else Packages(prebuilt=path)
 
 

@@ -95,6 +95,7 @@ from tiflow.spec.model import (
     advertised,
 )
 from tiflow.spec.parse import master_work, parse_resources, parse_selector
+from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.sources import lines
 from tiflow.toml import check_keys, read_toml, type_error
 from tiflow.values import parse_bytes, parse_duration_ms, show
@@ -271,7 +272,9 @@ def _check_absolute(file: GroupFile, path: str) -> None:
 
 
 def _import_path(entries: Sequence[str], directory: Path | None) -> tuple[str, ...]:
-    return tuple(str((directory / entry).resolve()) if directory else entry for entry in entries)
+    return tuple(
+        str((directory / one).resolve()) if directory and not is_of_executors(one) else one for one in entries
+    )
 
 
 def _check_all_keys(tree: dict[str, Any], path: str) -> None:
@@ -408,10 +411,11 @@ def command(
 
     def absolute(name: str) -> str:
         # the item may be an absolute path; the executor resolves it
-        return name if name.startswith("{item}") else str(Path(directory, name))
+        is_resolved = name.startswith("{item}") or is_of_executors(name)
+        return with_slashes(name) if is_resolved else str(Path(directory, name))
 
     words = [os.fspath(part) for part in argv]
-    program = absolute(words[0]) if words and "/" in words[0] else "".join(words[:1])
+    program = absolute(words[0]) if words and "/" in with_slashes(words[0]) else "".join(words[:1])
     return Command(argv=(program, *words[1:]), env=dict(env), cwd=absolute(cwd) if cwd else "", result=result)
 
 
@@ -442,11 +446,12 @@ def _items(file: GroupFile, at: str, directory: Path | None) -> dict[str, Any]:
         return {
             "count": 0,
             "items_glob": pattern
-            if pattern.startswith(STDLIB)
+            if pattern.startswith(STDLIB) or is_of_executors(pattern)
             else os.path.join(glob.escape(str(directory or "/")), pattern),
         }
     if file.items_file not in (None, "-"):
-        return {"count": 0, "items_file": str(Path(directory or "/", str(file.items_file)))}
+        name = str(file.items_file)
+        return {"count": 0, "items_file": name if is_of_executors(name) else str(Path(directory or "/", name))}
     if file.items is None and file.items_file is None:
         return {"count": 1 if file.count is None else file.count}
     try:

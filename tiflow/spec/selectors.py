@@ -11,12 +11,16 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-import re2
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.model import REGEX_CHARS_MAX, Selector
+
+try:
+    import re2
+except ModuleNotFoundError:  # tiflow-client leaves regular expressions to the leader
+    re2 = None
 
 REGEXES_KEPT = 1_024  #: cached patterns
 VERDICTS_KEPT = 200_000  #: cached matches of all patterns together
@@ -31,6 +35,11 @@ _CHECK_BYTES = 16 << 10
 def matches(selectors: tuple[Selector, ...], labels: Mapping[str, str]) -> bool:
     """Whether an executor with these labels may run tasks with these selectors."""
     return all(selects(selector, labels.get(selector.key)) for selector in selectors)
+
+
+def can_match(selector: Selector) -> bool:
+    """Whether this installation can evaluate a selector."""
+    return selector.op != "regex" or re2 is not None
 
 
 def selects(selector: Selector, label: str | None) -> bool:
@@ -57,6 +66,8 @@ def check_regex(field: str, pattern: str) -> None:
         raise InvalidField(field, f"the regex {pattern[:80]!r} {reason}")
     if sum(map(int, re.findall(r"[{,]([0-9]+),?}", pattern.replace(r"\x{", "")))) > REPETITIONS_MAX:
         raise _too_large(field, pattern, "more")
+    if re2 is None:
+        return
     try:
         size = _compile(pattern, _CHECK_BYTES).programsize
     except (re2.error, UnicodeError) as error:

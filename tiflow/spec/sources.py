@@ -17,6 +17,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, GroupSpec, JobSpec
+from tiflow.spec.paths import with_slashes
 from tiflow.spec.validate import check_not_after
 
 CHARS_MAX = 512 << 20  #: of the items that a client reads
@@ -36,7 +37,7 @@ def read_items(
     if pattern:
         names, chars = set(), 0
         for name in _matches(pattern, limit_s):
-            names.add(name)
+            names.add(with_slashes(name))
             chars += len(name)
             _check_size(chars, chars_max, f"items-glob = {pattern}")
             if re.search("[\ud800-\udfff]", name):
@@ -62,7 +63,8 @@ def _matches(pattern: str, limit_s: float) -> Iterator[str]:
     """Yield the matches of a pattern, one directory at a time: a recursive `glob` cannot be stopped while it finds
     nothing, and may search a whole disk."""
     until_s = monotonic() + limit_s
-    pending = [("", re.split("/+", pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))]
+    drive, below = os.path.splitdrive(with_slashes(pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))
+    pending = [("", re.split("/+", below))]
     while pending:
         if monotonic() > until_s:
             raise InvalidArgument(
@@ -70,7 +72,7 @@ def _matches(pattern: str, limit_s: float) -> Iterator[str]:
             )
         directory, (part, *rest) = pending.pop()
         if not part and rest:
-            pending.append(("/", rest))
+            pending.append((f"{drive}/", rest))
         elif not part:
             yield directory
         elif part == "**" and not rest:
@@ -117,4 +119,6 @@ def _as_sent(paths: list[str], files: Files) -> list[str]:
     if any(map(placeholders.count_items, files.inputs)):
         top = base
     start = base if base.startswith(top) else top
-    return [os.path.relpath(one, start) if os.path.normpath(one).startswith(top) else one for one in paths]
+    return [
+        with_slashes(os.path.relpath(one, start)) if os.path.normpath(one).startswith(top) else one for one in paths
+    ]

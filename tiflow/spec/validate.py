@@ -149,7 +149,7 @@ def _check_items(group: GroupSpec, at: str) -> None:
         if group.count or (group.items_glob and group.items_file):
             raise InvalidField(f"{at}items_glob", "only one of items_glob, items_file and count can be set")
         if not group.items_from.startswith(("/", STDLIB)):
-            raise InvalidField(f"{at}items_glob", "must be an absolute path", group.items_from)
+            raise InvalidField(f"{at}items_glob", "must be an absolute path on the executors", group.items_from)
         check_not_after(group)
     if group.items:
         check_items(group.items, f"{at}items")

@@ -35,6 +35,8 @@ def top(once: bool) -> int:
     """
     if once or not (is_live() and sys.stdin and sys.stdin.isatty()):
         return _print_once()
+    if sys.platform == "win32":
+        raise FailedPrecondition("the full screen needs curses, which Windows lacks; use `tiflow top --once`")
     try:
         with importing():
             from tiflow.cli.top.terminal import run

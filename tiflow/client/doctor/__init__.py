@@ -1,5 +1,6 @@
 """Diagnoses a cluster: `facts` asks, `checks` judges, and `bundle` packs a bug report."""
 
+import sys
 from collections.abc import Iterable
 
 from tiflow.client.doctor.checks import judge
@@ -7,12 +8,15 @@ from tiflow.client.doctor.facts import Facts, gather
 from tiflow.client.doctor.machine import inspect_machine
 from tiflow.rpc.channel import MasterChannel
 from tiflow.spec.diagnosis import FAIL, Diagnosis
+from tiflow.systems import require_linux
 
 
 def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:
     """See `Client.diagnose`. `masters` may be the reason why there is no client."""
+    if data_dir:
+        require_linux("the check of a data directory", "run it on the machine of the master or executor")
     facts = Facts(client_error=masters) if isinstance(masters, str) else gather(masters)
-    if data_dir or not any(contact.has_answered for contact in facts.contacts):
+    if data_dir or (sys.platform == "linux" and not any(contact.has_answered for contact in facts.contacts)):
         facts.machine = inspect_machine(data_dir)
     findings = judge(facts)
     missing: Iterable[str] = ()

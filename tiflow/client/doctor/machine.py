@@ -1,7 +1,6 @@
 """Inspects this machine, as one that is about to run a master or an executor."""
 
 import os
-import resource
 import socket
 import time
 from contextlib import suppress
@@ -27,6 +26,8 @@ class Machine(Struct, frozen=True):
 
 def inspect_machine(data_dir: str) -> Machine:
     """Measure the disk of `data_dir`, or of the current directory. Nothing is left behind."""
+    import resource  # not on Windows
+
     path = Path(data_dir or ".")
     directory = str(next((one for one in (path, *path.parents) if os.path.exists(one)), path))
     fsync_ms, write_error = None, ""

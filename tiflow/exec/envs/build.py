@@ -98,7 +98,7 @@ class Build:
         """Nothing has run in the box yet, so it has no links."""
         code = Path(backend.__file__).read_bytes()
         backends = {f"{os.path.dirname(name)}/{BACKEND}.py": code for name in files if name.endswith(f"/{PROJECT}")}
-        excluded = {_EXCLUDED: b"tiflow"}  # tasks get the tiflow of their executor
+        excluded = {_EXCLUDED: b"tiflow\ntiflow-client"}  # tasks get the tiflow of their executor
         try:
             with task_user.file_access(self._box.uid):
                 for name, data in ({SETTINGS: b""} | files | backends | excluded).items():

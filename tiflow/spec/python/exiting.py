@@ -3,7 +3,6 @@ the process that this one was forked from."""
 
 import _io
 import atexit
-import fcntl
 import gc
 import io
 import os
@@ -69,6 +68,8 @@ def _is_overwritten(file: Any) -> bool:
     has left it open. A trailer would damage it."""
     if type(file.buffer if type(file) is io.TextIOWrapper else file) in BUFFERS:
         return False
+    import fcntl  # not earlier: clients import this module, also on Windows
+
     status = os.fstat(fd := file.fileno())
     appends = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
     return stat.S_ISREG(status.st_mode) and not appends and os.lseek(fd, 0, os.SEEK_CUR) != status.st_size

@@ -4,18 +4,19 @@ read the directories.
 These directories are entries of `path` that cannot exist, so executors of earlier releases ignore them.
 """
 
-import os
 from collections.abc import Iterable
 
+from tiflow.spec.paths import NOWHERE
 from tiflow.spec.python.versions import PYTHON
 
-_PREFIX = f"{os.devnull}/installed-"
+_PREFIX = f"{NOWHERE}/installed-"
 _OF_THIS_PYTHON = f"{_PREFIX}{PYTHON}/"
 
 
 def entries(directories: Iterable[str]) -> list[str]:
-    """Return the entries of `path` for absolute directories with packages for this version of Python."""
-    return [_OF_THIS_PYTHON + directory[1:] for directory in directories]
+    """Return the entries of `path` for absolute directories with packages for this version of Python. Those of
+    Windows are left out."""
+    return [_OF_THIS_PYTHON + directory[1:] for directory in directories if directory.startswith("/")]
 
 
 def split(path: Iterable[str]) -> tuple[list[str], list[str]]:

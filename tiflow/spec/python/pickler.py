@@ -42,7 +42,7 @@ _DASK_SHUFFLE = (
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    dispatch_table: ClassVar = ChainMap(reducers.TABLE, cloudpickle.Pickler.dispatch_table)
+    dispatch_table: ClassVar = ChainMap(reducers.TABLE, reducers.PATHS, cloudpickle.Pickler.dispatch_table)
     memo: Any
     globals_ref: dict[int, dict[str, Any]]
 

@@ -12,6 +12,7 @@ import threading
 import typing
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType
 from typing import Any, NewType, ParamSpec, TypeAlias
 from uuid import uuid4
@@ -172,3 +173,7 @@ def _register(generic: Any, functions: Iterable[tuple[type, Callable[..., Any]]]
     for kind, function in functions:
         generic.register(kind, function)
     functools.update_wrapper(generic, generic.registry[object])
+
+
+#: Linux cannot load a WindowsPath, nor Windows a PosixPath
+PATHS: dict[type, Callable[[Any], Any]] = {type(Path()): lambda path: (Path, (path.as_posix(),))}

@@ -1,0 +1,31 @@
+"""The paths of a Windows client. `make windows_test` uses them with a cluster."""
+
+import ntpath
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from tiflow.spec import paths
+
+
+@pytest.mark.parametrize(
+    ("given", "sent"),
+    [
+        (r"src\app", "/C:/shop/src/app"),
+        ("D:/data", "/D:/data"),
+        (r"\\server\share\app", "///server/share/app"),
+        ("/opt/./app", "/opt/app"),
+    ],
+)
+def test_a_path_of_windows_becomes_an_absolute_path_of_linux(given: str, sent: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(paths, "os", SimpleNamespace(path=ntpath, sep="\\", fspath=os.fspath))
+    own = paths.absolute(given, r"C:\shop")
+
+    assert paths.for_executors(own) == paths.for_executors(sent) == sent
+    assert paths.for_client(sent) == own
+
+
+def test_paths_of_linux_stay_as_they_are():
+    for path in (r"C:\shop", "/C:/shop", r"/a\b"):
+        assert paths.for_executors(path) == paths.for_client(path) == paths.with_slashes(path) == path

@@ -1,0 +1,20 @@
+"""The fields of a group that have paths of the client. They keep the form of its system until the group is sent."""
+
+from msgspec.structs import replace
+
+from tiflow.spec.model import Command, GroupSpec
+from tiflow.spec.paths import for_executors
+
+
+def with_paths_of_executors(group: GroupSpec) -> GroupSpec:
+    """Return the group as masters accept it. Items and the arguments of a program are the user's text, and stay."""
+    work, files, packages = group.work, group.files, group.packages
+    if isinstance(work, Command):
+        work = replace(work, argv=(*map(for_executors, work.argv[:1]), *work.argv[1:]), cwd=for_executors(work.cwd))
+    else:
+        work = replace(work, path=tuple(map(for_executors, work.path)))
+    if files is not None:
+        files = replace(files, base=for_executors(files.base), working_dir=for_executors(files.working_dir))
+    if packages is not None:
+        packages = replace(packages, file=for_executors(packages.file), prebuilt=for_executors(packages.prebuilt))
+    return replace(group, work=work, files=files, packages=packages, directory=for_executors(group.directory))
