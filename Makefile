@@ -240,7 +240,7 @@ lock: dev-setup  ## Pin all dependencies, with hashes
 	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel pyproject.toml -o requirements-dev.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \
 	    .venv/bin/uv pip compile $(LOCK_ARGS) - -o deployments/engine/docker/requirements-build.lock
-LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11
+LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11 --python-platform linux
 
 .PHONY: clean
 clean:  ## Remove all generated files, including .venv

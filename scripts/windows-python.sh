@@ -3,14 +3,19 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-for program in wine micromamba; do
+for program in wine micromamba x86_64-w64-mingw32-ld; do
     command -v "$program" >/dev/null || { echo "$program is not installed; see docs/testing.md" >&2; exit 1; }
 done
 directory=$PWD/.tools/windows
 version=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 [[ -e $directory/python/python.exe ]] ||
     micromamba create --quiet --yes --prefix "$directory/python" --platform win-64 --channel conda-forge "python=$version"
-# later releases of cryptography need a library that wine 8 lacks
 .venv/bin/uv pip install --quiet --python .venv/bin/python --python-platform windows --only-binary :all: \
-    --target "$directory/python/Lib/site-packages" -r pyproject.toml 'cryptography==42.0.5'
+    --target "$directory/python/Lib/site-packages" -r pyproject.toml
 WINEPREFIX=$directory/wine WINEDEBUG=-all wine winecfg -v win10
+# gRPC's TLS and cryptography get random numbers from a library that wine 8 lacks. Forward to an older function.
+library=$directory/wine/drive_c/windows/system32/bcryptprimitives.dll
+if [[ ! -e $library ]]; then
+    printf 'EXPORTS\nProcessPrng = advapi32.SystemFunction036\n' >"$directory/random.def"
+    x86_64-w64-mingw32-ld --shared --entry 0 -o "$library" "$directory/random.def"
+fi

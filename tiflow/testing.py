@@ -22,7 +22,6 @@ from random import Random
 from types import TracebackType
 from typing import Any, NamedTuple, Self, TypeVar
 
-import structlog
 from msgspec import Raw, Struct, msgpack
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
@@ -49,6 +48,13 @@ from tiflow.framework.port import (
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
+from tiflow.systems import require_full_package
+
+try:
+    import structlog
+except ModuleNotFoundError:
+    require_full_package("tiflow.testing", "test the job type on a cluster")
+    raise
 
 START_S = 0.2  #: time between the placement of a member and the start of its attempt
 WITHIN_S = 3_600.0  #: default timeout of waits, in simulated time

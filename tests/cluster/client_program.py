@@ -59,9 +59,9 @@ with tiflow.cluster() as cluster:
     assert [one.value for one in client.run_command(["/bin/pwd"], cwd="/usr", result="stdout").results()] == [
         "/usr\n"
     ]
-    client.schedules.create("nightly", "@daily", tiflow.load_job("nightly.toml"))
+    client.schedules.create("nightly", tiflow.load_job("nightly.toml"), cron="@daily")
     client.schedules.delete("nightly")
-    assert job.id in [one.id for one in client.jobs()]
+    assert job.id in [one.id for one in client.list()]
     assert client.diagnose().findings
     assert asyncio.run(with_asyncio()) == 1
 

@@ -13,7 +13,7 @@ TOOLS = REPOSITORY / ".tools/windows"
 
 @pytest.fixture
 def run(cluster: Cluster, tmp_path: Path) -> Run:
-    variables = {"WINEPREFIX": str(TOOLS / "wine"), "WINEDEBUG": "-all", "PYTHONPATH": f"Z:{REPOSITORY}"}
+    variables = {"WINEPREFIX": str(TOOLS / "wine"), "WINEDEBUG": "fixme-all", "PYTHONPATH": f"Z:{REPOSITORY}"}
     return runner(cluster, tmp_path, "wine", TOOLS / "python/python.exe", **variables)
 
 

@@ -24,6 +24,8 @@ def host_info(tls: Tls | None, data_dir: str = "", **more: Any) -> HostInfo:
             disk = os.statvfs(data_dir)
             found["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
     if tls is not None:
-        found |= {"certificate_end_ms": int(tls.valid_until_s() * 1_000), "certificate_is_due": tls.expires_soon()}
+        with suppress(ModuleNotFoundError):  # tiflow-client cannot read certificates
+            found["certificate_end_ms"] = int(tls.valid_until_s() * 1_000)
+            found["certificate_is_due"] = tls.expires_soon()
     kernel = f"{platform.system()} {platform.release()} {platform.machine()}"
     return HostInfo(version=__version__, python=sys.version.split()[0], kernel=kernel, **found | more)
