@@ -1,7 +1,8 @@
 """tiflow: a highly available distributed task scheduler.
 
 The public API consists of the names in `__all__`, of `tiflow.aio` for asyncio, of `tiflow.framework` for job types,
-of `tiflow.testing` for their tests, and of `tiflow.joblib`. Everything else may change in any release.
+of `tiflow.testing` for their tests, and of `tiflow.joblib` and `tiflow.prefect`. Everything else may change in any
+release.
 
 The suffix of a name is its unit: `_s` for seconds, `_ms` for milliseconds, `_bytes` for bytes. `_at_ms` is a point in
 time, in milliseconds since 1970.

@@ -20,7 +20,7 @@ NAMES = """
     TaskInfo TaskOptions TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable Workers
     __version__ as_completed cluster gather load_job put task wait workers
 """
-PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.joblib", "tiflow.testing"}
+PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.joblib", "tiflow.prefect", "tiflow.testing"}
 
 
 def test_all_contains_exactly_the_public_names():

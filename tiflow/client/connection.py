@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
+from tiflow.client import notebook
 from tiflow.client.client import Client
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.handles import Handle
@@ -22,6 +23,7 @@ from tiflow.client.pool import PoolExecutor
 from tiflow.client.pool_job import THREAD_NAME, BrokenPool, PoolJob
 from tiflow.client.pool_output import name_of
 from tiflow.client.submission import check_imported, current_directory
+from tiflow.client.tally import Tally
 from tiflow.client.target import CREDENTIAL_VARIABLES, choose
 from tiflow.client.task import Arguments
 from tiflow.client.unread import Unread
@@ -50,7 +52,7 @@ class Cluster:
         self._lock = threading.RLock()
         self._pools: dict[str, PoolExecutor] = {}  #: by function and options; least recently used first
         self._jobs: weakref.WeakSet[PoolJob] = weakref.WeakSet()  #: also those of earlier pools that still have calls
-        self._unread = Unread()
+        self._unread, self._tally = Unread(), Tally()
         self._is_closing = self._is_closed = False
         self._pid, self._task = os.getpid(), own_task()
         self._is_of_main_thread = threading.current_thread() is threading.main_thread()
@@ -76,7 +78,7 @@ class Cluster:
             if self._is_closed or (self._is_closing and not is_callback):
                 raise FailedPrecondition("the connection to the cluster is closed; call tiflow.cluster() again")
             pool = self.client.executor(**options)
-            pool._job.unread = self._unread
+            pool._job.unread, pool._job.tally.parent = self._unread, self._tally
             self._jobs.add(pool._job)
             return pool
 
@@ -131,6 +133,9 @@ class Cluster:
         if isinstance(error, KeyboardInterrupt) and os.getpid() == self._pid:
             self._abort()  # so that `close` fetches no results
         self.close(cancel=is_failure(error))
+
+    def _ipython_display_(self) -> None:
+        notebook.show_cluster(self)
 
     def __repr__(self) -> str:
         addresses = ",".join(self.client._arguments[0])

@@ -39,7 +39,7 @@ class JobHandle:
     def _ipython_display_(self) -> None:
         from tiflow.client import notebook
 
-        notebook.show(self.id, self.info)
+        notebook.show_job(self.id, self.info)
 
     def info(self) -> JobInfo:
         """Return the state and the progress of the job. See `Client.get`."""

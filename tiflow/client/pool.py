@@ -15,6 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
+from tiflow.client import notebook
 from tiflow.client.blobs import Blobs
 from tiflow.client.handles import Attachments, Packer
 from tiflow.client.options import PoolOptions, checked, group_spec, is_fast, job_spec, milliseconds
@@ -111,6 +112,9 @@ class PoolExecutor(Executor):
     def id(self) -> str:
         """The id of the pool's job, for `Client.get` and `tiflow job`."""
         return self._job.id
+
+    def _ipython_display_(self) -> None:
+        notebook.show_pool(self._job)
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run `fn(*args, **kwargs)` on an executor, and return a future for its result.

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from tiflow.client import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Kept
 from tiflow.client.handles import Handle, InputFuture
 from tiflow.spec.python import calls
@@ -22,9 +23,9 @@ if TYPE_CHECKING:
 class PoolFuture(InputFuture):
     """The future of a call."""
 
-    def __init__(self, job: "PoolJob") -> None:
+    def __init__(self, job: "PoolJob", function_name: str = "") -> None:
         super().__init__()
-        self.job = job
+        self.job, self.function_name = job, function_name
         self.group: SentGroup | None = None  #: group of the call; None: not sent yet
         self.index = 0  #: index in the group
         self.claimed = False  #: whether a thread has taken over moving it out of `pending`
@@ -141,6 +142,9 @@ class PoolFuture(InputFuture):
             self.set_running_or_notify_cancel()  # wakes waiting threads
             self.job.cancel_call(self)
         return True
+
+    def _ipython_display_(self) -> None:
+        notebook.show_futures([self])
 
     def want(self) -> None:
         """Fetch a large result, because it will be read soon."""

@@ -17,12 +17,14 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
+from tiflow.client import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
 from tiflow.client.handles import Attachments, Handle, Packed, Packer, of_outcome
 from tiflow.client.own_modules import OwnModules
 from tiflow.client.pool_future import PoolFuture, SentGroup, set_outcome
 from tiflow.client.pool_inputs import Inputs, PendingCall
 from tiflow.client.pool_output import ShownOutput, name_of
+from tiflow.client.tally import Tally
 from tiflow.client.unread import Unread
 from tiflow.client.uploads import Upload
 from tiflow.clock import SystemClock
@@ -108,6 +110,7 @@ class PoolJob:
             fast: Accept results before they are committed.
         """
         self.unread = Unread()  #: a connection replaces it with its own before the first call
+        self.tally = Tally()  #: empty outside of notebooks, because counting takes time
         self._fast = fast
         self._masters = masters
         assert isinstance(template.work, Call)
@@ -183,7 +186,7 @@ class PoolJob:
         pending: list[PendingCall] = []
         pickled, name, is_plain = None, name_of(function), True
         for args, kwargs in arguments:
-            future = PoolFuture(self)
+            future = PoolFuture(self, name)
             future.wanted = wanted
             futures.append(future)
             try:
@@ -218,6 +221,8 @@ class PoolJob:
             self._changed.notify()
         for call in pending:
             self._inputs.add(call)
+        if notebook.is_active():
+            self.tally.add(futures)
         return futures
 
     def _stage(self, call: PendingCall) -> bool:

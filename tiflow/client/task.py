@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from concurrent.futures import Future as StandardFuture
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
+from tiflow.client.future_list import FutureList
 from tiflow.client.options import check_name
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, Limits, PlacementPolicy, RetryPolicy
@@ -86,9 +87,9 @@ class Task(Generic[P, T, R]):
             raise TypeError("map needs at least one iterable, as in fetch.map(urls)")
         if any(isinstance(one, StandardFuture) for one in iterables):
             raise TypeError("map needs the items now, not a future of them; write map(future.result())")
-        if all(type(one) in (list, tuple, range) for one in iterables):
-            return self._submit_all([(row, kwargs) for row in zip(*iterables, strict=True)])
-        futures: list[Any] = []
+        if all(type(one) in (list, FutureList, tuple, range) for one in iterables):
+            return FutureList(self._submit_all([(row, kwargs) for row in zip(*iterables, strict=True)]))
+        futures = FutureList()
         try:
             for row in zip(*iterables, strict=True):  # an iterator may change its last item to make the next one
                 futures.append(self.submit(*row, **kwargs))  # noqa: PERF401

@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from contextlib import closing
 from typing import Any, TypeVar, overload
 
+from tiflow.client import notebook
 from tiflow.client.progress_bar import ProgressBar, hidden
 
 T = TypeVar("T")
@@ -20,11 +21,18 @@ def as_completed(
     Args:
         futures: The futures.
         timeout: Time limit in seconds for all of them, after which TimeoutError is raised.
-        progress: Show a progress bar on stderr, if that is a terminal.
+        progress: Show a progress bar in a notebook, or on stderr if that is a terminal.
     """
     waiting = set(_checked(futures))
     total, failed, ended = len(waiting), 0, standard.as_completed(waiting, timeout)
+    table = notebook.show_futures(waiting) if progress and waiting and notebook.is_active() else None
     del waiting  # so that each result is freed when the caller is done with it
+    if table is not None:
+        try:
+            yield from ended
+        finally:
+            table.update()  # while the cell runs, so that a saved notebook has the last counts
+        return
     if not (progress and sys.stderr is not None and sys.stderr.isatty()):
         yield from ended
         return

@@ -1,0 +1,73 @@
+"""Counts calls by function and state. Only this process knows the counts: for the masters, a call that raises an
+exception has succeeded, and one that waits for a future does not exist yet."""
+
+import threading
+from collections.abc import Iterable
+from concurrent.futures import CancelledError, Future
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tiflow.spec.failures import describe
+
+ROWS_MAX = 20  #: further functions share one row
+
+
+@dataclass
+class Row:
+    name: str
+    total: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    canceled: int = 0
+    error: str = ""  #: the first one
+
+    @property
+    def ended(self) -> int:
+        return self.succeeded + self.failed + self.canceled
+
+
+class Tally:
+    """Thread-safe. It keeps no future that is done, fetches no result, and does not mark errors as read."""
+
+    def __init__(self, futures: Iterable[Future[Any]] = ()) -> None:
+        self.parent: Tally | None = None  #: also counts the futures that are added later
+        self._lock = threading.Lock()
+        self._rows: dict[str, Row] = {}
+        self._open: dict[Future[Any], Row] = {}
+        self.add(futures)
+
+    def add(self, futures: Iterable[Future[Any]]) -> None:
+        for future in (unique := dict.fromkeys(futures)):
+            name = getattr(future, "function_name", "calls")
+            with self._lock:
+                if name not in self._rows:
+                    name = name if len(self._rows) < ROWS_MAX else "others"
+                    self._rows.setdefault(name, Row(name))
+                self._open[future] = row = self._rows[name]
+                row.total += 1
+            Future.add_done_callback(future, self._count)
+        if self.parent is not None:
+            self.parent.add(unique)
+
+    def rows(self) -> list[Row]:
+        for future in [future for future in self._open.copy() if future.done()]:  # callbacks run after waiters wake
+            self._count(future)
+        with self._lock:
+            rows, pending = {name: replace(row) for name, row in self._rows.items()}, self._open.copy()
+        for future, row in pending.items():
+            rows[row.name].running += future.running()
+        return list(rows.values())
+
+    def _count(self, future: Future[Any]) -> None:
+        error = CancelledError() if future.cancelled() else Future.exception(future)
+        with self._lock:
+            if (row := self._open.pop(future, None)) is None:
+                return
+            if error is None:
+                row.succeeded += 1
+            elif isinstance(error, CancelledError):
+                row.canceled += 1
+            else:
+                row.failed += 1
+                row.error = row.error or describe(error)
