@@ -10,6 +10,7 @@ PYTHON ?= python3
 PY := .venv/bin/python
 PIP := $(PY) -m pip --disable-pip-version-check --quiet install --require-hashes
 PROTOS := $(wildcard tiflow/rpc/*.proto tiflow/raft/*.proto)
+INTEGRATIONS := .tools/integrations
 N ?= 2000
 
 ##@ Run
@@ -90,6 +91,11 @@ TEST_ENV := TIFLOW_TEST_SLOWDOWN=$${TIFLOW_TEST_SLOWDOWN:-2}
 .PHONY: rest_test
 rest_test: dev-setup  ## Test the REST API with generated requests (downloads schemathesis); REST_ARGS="-n 200" for more
 	$(PY) -m tests.rest $(REST_ARGS)
+
+.PHONY: integrations_test
+integrations_test: $(INTEGRATIONS)/.installed  ## Test tiflow with Jupyter, Dask and Prefect, and run docs/compare.md
+	$(TEST_ENV) $(INTEGRATIONS)/bin/python -m pytest tests/integrations -o 'python_files=with_*.py' \
+	    -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 .PHONY: sim
 sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage with N/5; prints how to repeat a failure
@@ -233,6 +239,8 @@ web-vendor:  ## Download and check the libraries of the dashboard, and write the
 lock: dev-setup  ## Pin all dependencies, with hashes
 	.venv/bin/uv pip compile $(LOCK_ARGS) pyproject.toml -o requirements.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel pyproject.toml -o requirements-dev.lock
+	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/integrations/requirements.in \
+	    -o tests/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \
 	    .venv/bin/uv pip compile $(LOCK_ARGS) - -o deployments/engine/docker/requirements-build.lock
 LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11
@@ -265,6 +273,14 @@ always:
 	{ $(PIP) -r .venv/uv.lock && .venv/bin/uv pip install --quiet --compile-bytecode --require-hashes --python $(PY) \
 	    -r requirements-dev.lock; } || $(PIP) -r requirements-dev.lock
 	touch $@ .venv/.engine
+
+# Jupyter, Dask and Prefect are large, so they are not in .venv.
+$(INTEGRATIONS)/.installed: tests/integrations/requirements.lock | dev-setup
+	rm -rf $(@D)
+	.venv/bin/uv venv --quiet --python $(PY) $(@D)
+	.venv/bin/uv pip install --quiet --compile-bytecode --require-hashes --python $(@D) -r $<
+	pwd >"$$($(@D)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/tiflow-checkout.pth"
+	touch $@
 
 bin/tiflow: scripts/install.sh .venv/.engine
 	scripts/install.sh

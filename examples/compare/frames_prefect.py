@@ -1,0 +1,19 @@
+import numpy as np
+from prefect import flow, task
+
+
+@task
+def render(zoom):
+    axis = np.linspace(-1, 1, 400) / zoom
+    z = c = axis + 1j * axis[:, None] - 0.745 + 0.113j
+    for _ in range(100):
+        z = np.where(abs(z) < 2, z * z + c, 2)
+    return abs(z) < 2
+
+
+@flow
+def frames():
+    np.save("frames.npy", render.map(range(1, 49)).result())
+
+
+frames()
