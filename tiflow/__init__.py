@@ -49,6 +49,7 @@ __all__ = [
     "Explanation",
     "FailedPrecondition",
     "Finding",
+    "FollowUpInfo",
     "GroupProgress",
     "Handle",
     "HoldInfo",
