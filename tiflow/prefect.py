@@ -15,6 +15,8 @@ Example::
 """
 
 import asyncio
+import copyreg
+import logging
 import threading
 import uuid
 from collections.abc import Iterable
@@ -28,11 +30,15 @@ from prefect.logging.handlers import APILogWorker
 from prefect.settings import PREFECT_API_URL, temporary_settings
 from prefect.task_engine import run_task_async, run_task_sync
 from prefect.task_runners import TaskRunner
+from prefect.utilities.annotations import BaseAnnotation
 
 import tiflow
 from tiflow.client.options import PoolOptions, checked
 
 FLUSH_S_MAX = 30.0  #: time limit for sending the states of a task run to Prefect, and again for its logs
+
+for _kind in BaseAnnotation.__subclasses__():  # without this, `quote(x)` is unpickled as `quote((x,))`
+    copyreg.pickle(_kind, lambda annotation: (type(annotation), (annotation.unwrap(),)))
 
 
 class TiflowTaskRunner(TaskRunner):  # type: ignore[misc]
@@ -92,5 +98,6 @@ def _run_task(task: Any, **arguments: Any) -> Any:
             return asyncio.run(run_task_async(task, return_type="state", **arguments))
         return run_task_sync(task, return_type="state", **arguments)
     finally:  # Prefect sends these in the background, and the worker process may be stopped after this call
+        logging.getLogger("EventsWorker").setLevel(logging.ERROR)  # it would warn each time that it is not done yet
         EventsWorker.drain_all(FLUSH_S_MAX, at_exit=False)
         APILogWorker.drain_all(FLUSH_S_MAX, at_exit=False)

@@ -4,7 +4,7 @@ from prefect import flow, task
 
 @task
 def render(zoom):
-    axis = np.linspace(-1, 1, 400) / zoom
+    axis = np.linspace(-1, 1, 200) / zoom
     z = c = axis + 1j * axis[:, None] - 0.745 + 0.113j
     for _ in range(100):
         z = np.where(abs(z) < 2, z * z + c, 2)

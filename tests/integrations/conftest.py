@@ -12,6 +12,8 @@ from tests.cluster.harness import eventually
 from tests.ports import free_ports
 from tiflow.client.local_cluster import local_cluster
 
+os.environ.pop("SSL_CERT_FILE", None)  # httpx refuses the empty file that tests/conftest.py names
+
 
 @pytest.fixture(scope="session")
 def master_addrs() -> Iterator[str]:
@@ -33,6 +35,8 @@ def prefect_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[
     command = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]
 
     def is_up() -> bool:
+        if server.poll() is not None:
+            pytest.fail("the server of Prefect has ended")
         with urllib.request.urlopen(f"{settings['PREFECT_API_URL']}/health", timeout=5):
             return True
 

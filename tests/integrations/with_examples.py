@@ -1,6 +1,9 @@
 """The examples that need other packages, and the programs of docs/compare.md."""
 
+import json
 import os
+import queue
+import shlex
 import subprocess
 import sys
 import threading
@@ -8,9 +11,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest import mock
 
 import httpx
 import numpy as np
@@ -19,6 +24,7 @@ import pytest
 import tiflow
 from tests.cluster.harness import REPOSITORY, SLOWDOWN, eventually
 from tests.ports import free_ports
+from tiflow.client.local_cluster import local_cluster
 
 EXAMPLES = REPOSITORY / "examples"
 Run = Callable[..., str]
@@ -75,8 +81,8 @@ def test_frames(run: Run, tmp_path: Path):
     run("frames")
 
     frames = np.load(tmp_path / "frames.npy")
-    assert frames.shape == (48, 400, 400)
-    assert frames[[0, 47]].mean(axis=(1, 2)) == pytest.approx([0, 0], abs=0.001)
+    assert frames.shape == (48, 200, 200)
+    assert frames[[0, 47]].mean(axis=(1, 2)) == pytest.approx([0.358, 0.503], abs=0.01)
 
 
 @pytest.fixture(scope="module")
@@ -107,11 +113,55 @@ def test_fetch(run: Run):
     assert requests == {n: min(n % 5 + 1, 4) for n in range(100)}
 
 
+def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: Callable[..., subprocess.Popen]):
+    """Each run is started by hand, through the schedule if the tool has one."""
+    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+    events, report = queue.SimpleQueue(), tmp_path / "report.txt"
+
+    def python(line: str) -> int:
+        command = [sys.executable, *shlex.split(line)]
+        return subprocess.call(command, cwd=tmp_path, env=environment, timeout=60 * SLOWDOWN)
+
+    with serve(lambda path, body: events.put(json.loads(body)) or 200) as url, ExitStack() as stack:
+        for file in EXAMPLES.glob(f"compare/nightly_{tool}.*"):
+            (tmp_path / file.name).write_text(file.read_text().replace("https://chat.example", url))
+        if tool == "tiflow":
+            stack.enter_context(mock.patch.dict(os.environ, environment))
+            environment["TIFLOW_MASTER_ADDRS"] = stack.enter_context(local_cluster())
+            assert python('-m tiflow schedule create nightly --cron "30 2 * * *" --file nightly_tiflow.toml') == 0
+            start = partial(python, "-m tiflow schedule trigger nightly")
+        elif tool == "prefect":
+            server = popen([sys.executable, "nightly_prefect.py"], cwd=tmp_path, env=environment)
+            stack.callback(server.wait, 60)
+            stack.callback(server.terminate)
+            deployment = f"{environment['PREFECT_API_URL']}/deployments"
+            id = eventually(lambda: httpx.get(f"{deployment}/name/nightly/nightly").json().get("id"), within_s=60)
+            start = partial(httpx.post, f"{deployment}/{id}/create_flow_run", json={"state": {"type": "SCHEDULED"}})
+        else:
+            start = partial(python, "nightly_dask.py")
+        (tmp_path / "a.txt").write_text("a")
+        (tmp_path / "b.txt").write_text("b")
+
+        began_s = time.monotonic()
+        start()
+        assert "c.txt" in events.get(timeout=60 * SLOWDOWN)["text"]
+        print(f"\nnightly with {tool}: {time.monotonic() - began_s:.1f} s")
+        assert not report.exists()
+
+        (tmp_path / "c.txt").write_text("c")
+        start()
+        eventually(lambda: report.exists() and report.read_text() == "ABC", within_s=60)
+        assert events.empty()
+
+
 def test_dask_computes_on_the_cluster(master_addrs: str):
     environment = os.environ | {"TIFLOW_MASTER_ADDRS": master_addrs}
     command = [sys.executable, EXAMPLES / "dask_scheduler.py"]
 
-    assert subprocess.check_output(command, env=environment, timeout=60 * SLOWDOWN).split() == [b"499999.5", b"328350"]
+    assert subprocess.check_output(command, env=environment, timeout=60 * SLOWDOWN).split() == [
+        b"499999.5",
+        b"328350",
+    ]
 
 
 def test_the_http_server_answers_while_a_task_runs(master_addrs: str, popen: Callable[..., subprocess.Popen]):

@@ -92,7 +92,7 @@ class Task(Generic[P, T, R]):
         futures = FutureList()
         try:
             for row in zip(*iterables, strict=True):  # an iterator may change its last item to make the next one
-                futures.append(self.submit(*row, **kwargs))  # noqa: PERF401
+                futures.append(self.submit(*row, **kwargs))
         except BaseException:
             for future in futures:  # the caller does not get them
                 future.stop()

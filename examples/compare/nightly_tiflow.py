@@ -1,0 +1,22 @@
+from pathlib import Path
+
+import tiflow
+
+
+@tiflow.task
+def extract(name):
+    return Path(f"{name}.txt").read_text()
+
+
+@tiflow.task
+def transform(text):
+    return text.upper()
+
+
+@tiflow.task
+def load(texts):
+    Path("report.txt").write_text("".join(texts))
+
+
+with tiflow.cluster():
+    load.submit(transform.map(extract.map(["a", "b", "c"]))).result()
