@@ -21,5 +21,5 @@ if __name__ == "__main__":
         with Client() as client:
             client.submit(load, client.map(transform, client.map(extract, ["a", "b", "c"]))).result()
     except Exception as error:
-        httpx.post("https://chat.example/hook", json={"text": repr(error)})
+        httpx.post("https://chat.example/hook", json={"text": str(error)})
         raise

@@ -25,7 +25,7 @@ def notify(flow, run, state):
 
 @flow(on_failure=[notify], on_crashed=[notify])
 def nightly():
-    load(transform.map(extract.map(["a", "b", "c"])).result())
+    load(transform.map(extract.map(["a", "b", "c"]).result()).result())
 
 
 if __name__ == "__main__":

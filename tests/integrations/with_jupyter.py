@@ -153,7 +153,8 @@ def test_no_cell_waits_for_a_cluster_that_is_down_and_threads_are_limited(notebo
 
     notebook.wait_for(job, "no longer updated")
     eventually(lambda: notebook.run("updaters()") == str(LIVE_MAX))
-    notebook.run("display(job); cluster.close(cancel=True)")
+    notebook.run("job.cancel(); cluster.close(cancel=True)")
     eventually(lambda: notebook.run("updaters()") == "0")
-    with cluster.client() as client:  # the executor would wait for its task
-        client.cancel(notebook.run("job.id").strip("'"))
+    notebook.run("tiflow.client.notebook.SILENCE_S_MAX = 0")
+    gone = notebook.run("tiflow.JobHandle(tiflow.Client('127.0.0.1:1', timeout_s=0.1), 'gone', 1)")
+    notebook.wait_for(gone, "^job gone\nUnavailable: .*\nno longer updated")

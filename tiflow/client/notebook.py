@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 REFRESH_S = 0.5
 LIVE_MAX = 16  #: tables that are updated, each by a thread; a further one stops the oldest
+SILENCE_S_MAX = 300.0  #: time without an answer after which the table of a job is no longer updated
+STOPPED = "no longer updated; show it again"
 TEXT_MAX = 300  #: characters of a name or a note
 COLUMNS = ("", "ended", "", "waiting", "running", "succeeded", "failed", "canceled")
 
@@ -44,12 +46,17 @@ def is_active() -> bool:
 
 def show_job(id: str, info: Callable[[], JobInfo]) -> None:
     def read() -> Table:
+        nonlocal last, answered_s
         try:
-            return _job_table(info())
+            last, answered_s = _job_table(info()), time.monotonic()
         except (Unavailable, OutcomeUnknown) as error:
-            return Table(f"job {id}", notes=[str(error)])
+            if time.monotonic() > answered_s + SILENCE_S_MAX:
+                raise
+            return last._replace(notes=[str(error)])
+        return last
 
-    _Display(read, Table(f"job {id}"))
+    last, answered_s = Table(f"job {id}"), time.monotonic()
+    _Display(read, last)
 
 
 def show_cluster(cluster: "Cluster") -> None:
@@ -146,10 +153,10 @@ class _Display:
                 return
             try:
                 table = self._read()
-            except Exception as error:  # noqa: BLE001  such as a deleted job or a closed client
-                table = self._shown._replace(notes=[describe(error)], is_final=True)
+            except Exception as error:  # noqa: BLE001  such as that of a deleted job
+                table = self._shown._replace(notes=[describe(error), STOPPED], is_final=True)
             if not table.is_final and self not in _live[-LIVE_MAX:]:
-                table = table._replace(notes=[*table.notes, "no longer updated; show it again"], is_final=True)
+                table = table._replace(notes=[*table.notes, STOPPED], is_final=True)
             if table != self._shown:
                 self._shown = table
                 self._output.update(render(table), raw=True)
