@@ -70,8 +70,8 @@ def type_error(error: msgspec.ValidationError, tree: Any, where: Where) -> Inval
 
 _TYPES = {
     "str | object": "a name in quotes, or a table",
-    "str | array | object": "a string in quotes, a list or a table",
-    "array | object": "a list in brackets, or a table",
+    "str | object | array": "a string in quotes, a list or a table",
+    "object | array": "a list in brackets, or a table",
     "str": "a string in quotes",
     "int": "a whole number",
     "float": "a number",

@@ -57,8 +57,8 @@ function inColumns(groups, after) {
 
 function Groups({ job, chosen, specs }) {
   const after = new Map(specs.map((spec) => [spec.name, spec.after.map((one) => one.group)]));
-  const card = (group) =>
-    html`<${GroupCard} group=${group} after=${specs.find((spec) => spec.name === group.name)?.after} isChosen=${group === chosen} />`;
+  const afterOf = (group) => specs.find((spec) => spec.name === group.name)?.after;
+  const card = (group) => html`<${GroupCard} group=${group} after=${afterOf(group)} isChosen=${group === chosen} />`;
   const column = (groups, at) => html`${at > 0 && html`<${Icon} name="next" />`}<div>${groups.map(card)}</div>`;
   return html`<nav class="groups" aria-label="Groups">${inColumns(job.groups, after).map(column)}</nav>`;
 }
