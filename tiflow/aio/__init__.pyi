@@ -24,7 +24,9 @@ from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.diagnosis import Diagnosis
 from tiflow.spec.events import ClusterEvent
-from tiflow.spec.model import JobSpec
+from tiflow.spec.model import (
+    JobSpec,
+)
 from tiflow.spec.overview import ClusterOverview, Dashboard
 from tiflow.spec.views import (
     Checkpoint,
@@ -231,6 +233,10 @@ class Client:
         """Send a GET request to a member of a long-running job, and return its answer."""
     async def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job."""
+    async def signal(self, job: str | JobHandle, name: str, value: object = None) -> None:
+        """Send a value to a durable job, which gets it once from `tiflow.wait_for_signal(name)`, now or later."""
+    async def result(self, id: str, *, timeout_s: float | None = None) -> Any:
+        """Wait for a durable job, and return the value of its function, or raise its exception."""
     async def whoami(self) -> Principal:
         """Return the name, the role and the projects of this client."""
     async def revoke_certificates(self, name: str) -> int:
@@ -296,6 +302,10 @@ class JobHandle:
         self, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
     ) -> AsyncGenerator[Result]:
         """Yield the result of each task as soon as it is available. See `Client.results`."""
+    async def result(self, *, timeout_s: float | None = None) -> Any:
+        """Wait for the durable job, and return the value of its function. See `Client.result`."""
+    async def signal(self, name: str, value: object = None) -> None:
+        """Send a signal to the durable job. See `Client.signal`."""
     async def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""
     async def pause(self) -> JobInfo:
