@@ -211,6 +211,10 @@ bench-pool: engine  ## Compare pools with other executors of concurrent.futures:
 bench-data: dev-setup  ## Measure an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items (BENCH_ARGS)
 	$(PY) -m tests.bench.data $(BENCH_ARGS)
 
+.PHONY: bench-durable
+bench-durable: engine  ## Measure durable jobs against their goals: latency, steps per second, CPU time, memory
+	$(PY) -m tests.bench.bench_durable $(BENCH_ARGS)
+
 .PHONY: bench-sched
 bench-sched: engine  ## Measure the core: commands applied and tasks planned per second
 	$(PY) -m tests.bench.bench_sched

@@ -592,7 +592,8 @@ class JobMethods(ClusterMethods):
         for step in self._masters.call(api.ListSteps(id, job.uid, only_end=True)).steps:
             if step.outcome and (job.state == "Finished" or (job.state == "Failed" and step.outcome.error)):
                 data: Any = step.outcome.data
-                return calls.value_of(data if isinstance(data, bytes) else self._blobs.read(job.project, data))
+                data = data if isinstance(data, bytes) else self._blobs.read(job.project, data)
+                return calls.value_of(data)
         raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
 
     def _cursors(self, id: str, uid: int) -> dict[str, int]:

@@ -45,6 +45,8 @@ def is_active() -> bool:
 
 
 def show_job(id: str, info: Callable[[], JobInfo]) -> None:
+    last, answered_s = Table(f"job {id}"), time.monotonic()
+
     def read() -> Table:
         nonlocal last, answered_s
         try:
@@ -55,7 +57,6 @@ def show_job(id: str, info: Callable[[], JobInfo]) -> None:
             return last._replace(notes=[str(error)])
         return last
 
-    last, answered_s = Table(f"job {id}"), time.monotonic()
     _Display(read, last)
 
 

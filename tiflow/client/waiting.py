@@ -7,7 +7,6 @@ from concurrent.futures import Future
 from contextlib import closing
 from typing import Any, TypeVar, cast, overload
 
-from tiflow.client import notebook
 from tiflow.client.durable import futures as steps
 from tiflow.client.progress_bar import ProgressBar, hidden
 from tiflow.spec.python import running
@@ -28,6 +27,8 @@ def as_completed(
     if running.job is not None:
         yield from cast("Any", steps.as_completed(futures, timeout))
         return
+    from tiflow.client import notebook  # not in worker processes
+
     waiting = set(_checked(futures))
     total, failed, ended = len(waiting), 0, standard.as_completed(waiting, timeout)
     table = notebook.show_futures(waiting) if progress and waiting and notebook.is_active() else None

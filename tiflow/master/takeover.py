@@ -131,7 +131,8 @@ async def _restore(row: JobRow, lost: LostCluster, proposer: Proposer) -> None:
                 spec=spec,
                 token=row.token,
                 submitted_at_ms=row.submitted_at_ms,
-                paused=row.state in (JobState.PAUSING, JobState.PAUSED),
+                # the steps of a durable job were lost with the cluster, and it must not repeat them unasked
+                paused=spec.durable or row.state in (JobState.PAUSING, JobState.PAUSED),
             )
         )
         if row.state == JobState.CANCELING:

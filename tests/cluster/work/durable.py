@@ -1,0 +1,69 @@
+"""Durable jobs. Their steps append a line to a log, so that tests see how often each has run."""
+
+import os
+import random
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import tiflow
+
+
+@dataclass
+class Basket:
+    items: list[str]
+
+
+@tiflow.task
+def note(log: Path, name: str, *values):
+    with log.open("a") as file:
+        print(name, tiflow.current_step().attempt, file=file)
+    return random.random() + sum(values)
+
+
+@tiflow.task
+def fail_unless(log: Path, name: str, gate: Path):
+    note(log, name)
+    if not gate.exists():
+        raise LookupError(name)
+    return name
+
+
+@tiflow.task
+def wait_for(gate: Path, value=None):
+    while not gate.exists():
+        time.sleep(0.01)
+    return value
+
+
+@tiflow.task
+def crash_once(log: Path):
+    note(log, "crash")
+    if log.read_text().count("crash") == 1:
+        os._exit(1)
+    return tiflow.current_step()
+
+
+@tiflow.task(retries=2, retry_on=ConnectionError, backoff=0.01)
+def flaky(log: Path, failures: int):
+    note(log, "flaky")
+    if log.read_text().count("flaky") <= failures:
+        raise ConnectionError(tiflow.current_step().key)
+    return tiflow.current_step().key
+
+
+@tiflow.task
+def same(value):
+    return value
+
+
+@tiflow.task
+def fill(basket: Basket):
+    basket.items.append("added by a step")
+    return basket
+
+
+@tiflow.job
+def run(function, *args):
+    """Let a test define its job where it is used."""
+    return function(*args)
