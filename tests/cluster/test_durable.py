@@ -244,7 +244,7 @@ def test_thousands_of_steps_and_more_groups_than_a_job_can_have():
 def test_a_job_keeps_its_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "prices.py").write_text(f"PRICE = 1  # {os.urandom(5_000).hex()}\n")  # too large for the log
     (tmp_path / "kept.py").write_text(
-        "import tiflow, prices\n@tiflow.job\ndef order():\n    tiflow.wait_for_signal('go')\n    return prices.PRICE\n"
+        "import tiflow, prices\n@tiflow.job\ndef order():\n  tiflow.wait_for_signal('go')\n  return prices.PRICE\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
     job = importlib.import_module("kept").order.submit()

@@ -3,7 +3,8 @@
     clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ exiting
 
 Clean processes are forked in advance, so that the first task of a job starts faster. An idle process has imported the
-modules of its job and runs the job's next batch, in any slot.
+modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as one
+job here, because a process of their own would cost more than their steps.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ import structlog
 from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
 
+from tiflow.eventloop import TIMER_STEP_S
 from tiflow.exec import functions, keeping, layout, logs, procs, salvage, streams, worker
 from tiflow.exec.actions import Assignment, Run
 from tiflow.exec.boxes import Boxes
@@ -44,8 +46,10 @@ FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: sea
 EXITING_EXTRA = 32  #: at most this many processes more than slots are exiting; the oldest are killed
 RECEIVE_BYTES = 1 << 16
 IDLE_S_MAX = 600.0  #: idle time after which a process exits, in case the leader's `Ended` message was lost
+DURABLE_IDLE_S_MAX = 3.0  #: the same for durable jobs, which may wait for days
+SHARED_S_MAX = 60.0  #: age from which a process gets no further durable job, so that new ones see changed files
 
-#: job uid, sys.path, limits, directory, variables, files: only tasks with the same key share a worker process
+#: job uid (0 if durable), sys.path, limits, directory, variables, the rest: tasks with one key share a process
 Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
 
 KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
@@ -80,7 +84,9 @@ class WorkerProcess:
         self.run: Run | None = None  #: current batch; None: idle or clean
         self.stopping = False  #: whether its task was asked to stop; then the process exits, too
         self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
-        self.idle_since_s = 0.0
+        self.idle_until_s = 0.0  #: when it exits if it is still idle
+        self.shared_until_s = 0.0  #: see SHARED_S_MAX
+        self.job_uid = 0  #: of its last batch
         self.job_id = ""
         self.grace_s = 0.0  #: time that it has to exit
         self._on_ends = on_ends
@@ -124,7 +130,7 @@ class WorkerProcess:
         self.run = run
         self._read = self._ends = 0
         assignment = run.assignment
-        self.job_id = assignment.job_id
+        self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
         self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
         self.box.write_token(run)
         if assignment.secrets and not self._masks:
@@ -413,7 +419,9 @@ class Workers:
     def start(self, run: Run, variables: dict[str, str]) -> None:
         """Run a batch in an idle process of its job, or in a clean one."""
         key, gid = _key(run.assignment), run.assignment.gid
-        found = next((one for one in reversed(self._idle) if one.key == key and gid in (0, one.box.gid)), None)
+        uid, now_s = run.assignment.job_uid, asyncio.get_running_loop().time()
+        fitting = (one for one in reversed(self._idle) if one.key == key and gid in (0, one.box.gid))
+        found = next((one for one in fitting if one.job_uid == uid or now_s < one.shared_until_s), None)
         if found is not None:
             self._idle.remove(found)
         else:
@@ -426,7 +434,8 @@ class Workers:
             else:
                 found = self._clean.pop(0) if self._clean else self._fork()
             found.key, found.assignment = key, replace(run.assignment, items=())
-            self._count_job(key[0])
+            found.shared_until_s = now_s + SHARED_S_MAX
+            self._count_job(uid)
         self.busy[run.slot] = found
         found.start(run, variables)
         self.refill()
@@ -477,9 +486,10 @@ class Workers:
         if process.must_recycle or process.is_last_batch:
             self._end(process)
             return
-        process.idle_since_s = asyncio.get_running_loop().time()
+        is_durable = process.key is not None and not process.key[0]
+        process.idle_until_s = asyncio.get_running_loop().time() + (DURABLE_IDLE_S_MAX if is_durable else IDLE_S_MAX)
         self._idle.append(process)
-        if self._sweeping is None:
+        if self._sweeping is None or process.idle_until_s < self._sweeping.when():
             self._sweep()
 
     def end_jobs(self, uids: Collection[int]) -> None:
@@ -491,8 +501,11 @@ class Workers:
 
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
-        self._end_idle(lambda process: process.idle_since_s < loop.time() - IDLE_S_MAX)
-        self._sweeping = loop.call_later(IDLE_S_MAX / 10, self._sweep) if self._idle else None
+        if self._sweeping is not None:
+            self._sweeping.cancel()
+        self._end_idle(lambda process: process.idle_until_s <= loop.time() + TIMER_STEP_S)
+        next_s = min((process.idle_until_s for process in self._idle), default=None)
+        self._sweeping = None if next_s is None else loop.call_at(next_s, self._sweep)
 
     def _end_idle(self, condition: Callable[[WorkerProcess], bool]) -> None:
         ending = [process for process in self._idle if condition(process)]
@@ -576,11 +589,12 @@ def _key(assignment: Assignment) -> Key:
     assert type(work) is Python or type(work) is Call
     spec = assignment.spec
     files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
+    code = (assignment.project, work.modules, work.main) if type(work) is Python and work.durable else None
     return (
-        assignment.job_uid,
+        0 if code else assignment.job_uid,
         work.path,
         spec.limits,
         spec.directory,
         assignment.variables | assignment.secrets,
-        files,
+        (files, code),
     )

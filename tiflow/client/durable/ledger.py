@@ -31,6 +31,7 @@ _RULE = (
     "a durable job must take the same steps each time; move clocks, random numbers, files and the network into tasks"
 )
 
+_has_replayed = False
 _encode = msgpack.Encoder().encode
 _decode_reply: Callable[[bytes], StepReply] = decoder(StepReply)
 
@@ -59,6 +60,9 @@ class Ledger:
     """Always has all changes up to some `Step.order`, so steps end in the same order in each replay."""
 
     def __init__(self, process: Process, *, is_first_attempt: bool) -> None:
+        global _has_replayed
+        self._began_s = time.process_time() if _has_replayed else 0.0  # the first one has also imported the modules
+        _has_replayed = True
         self.steps: dict[int, Step] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
         self.count = 0  #: steps that the function has come to
@@ -79,7 +83,7 @@ class Ledger:
         self.count += 1
         spec = StepSpec(self.count, kind, name[:NAME_CHARS_MAX], digest, "" if kind == END else _line(), (), wait_ms)
         if self.count == max(1, self._recorded):
-            self._replay_s = time.process_time()
+            self._replay_s = time.process_time() - self._began_s
         known = self.steps.get(self.count)
         if known is not None and (known.spec.kind, known.spec.name, known.spec.digest) != (kind, spec.name, digest):
             is_same = (known.spec.kind, known.spec.name) == (kind, spec.name)

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import sys
+import time
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from types import ModuleType
@@ -23,7 +24,7 @@ from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
-from tiflow.spec.python import calls, last_resort, modules, running, versions
+from tiflow.spec.python import calls, last_resort, modules, pickler, running, versions
 from tiflow.spec.python.reducers import MAIN_NAMES
 
 MODULES_INLINE_BYTES_MAX = 4 << 10  #: each job has a copy of these in the memory of each master
@@ -55,7 +56,7 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     """Return a job that is not shipped yet. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = checked(job._job_options(), JobOptions)
-    work, _, attachments = submission.python_work(job._function, (), None, upload)
+    work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     packed = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
     version = hashlib.sha256(packed + work.pickled).hexdigest()[:8]
@@ -69,6 +70,16 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     return in_project(
         job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
     )
+
+
+def _recent_main(work: Python) -> bytes:
+    """Pickling all definitions of a script takes longer than a short job. `work` has those that it names."""
+    return _dump_main(work.pickled, int(time.monotonic()))
+
+
+@lru_cache(maxsize=16)
+def _dump_main(*key: object) -> bytes:
+    return pickler.dump_main()
 
 
 def _with_blob(client: Client, work: Python, packed: bytes, upload: Upload) -> Python:
