@@ -3,8 +3,8 @@
     clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ exiting
 
 Clean processes are forked in advance, so that the first task of a job starts faster. An idle process has imported the
-modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as one
-job here, because a process of their own would cost more than their steps.
+modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as
+one job here, because a process of their own would cost more than their steps.
 """
 
 import asyncio
