@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import importlib
 import os
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -282,3 +283,35 @@ def test_a_mistake_in_a_job_is_named(function, message: str):
 def test_the_tutorial_shows_the_example():
     code = (REPOSITORY / "examples/shop.py").read_text().split("\n", 2)[2]
     assert code in (REPOSITORY / "docs/durable-jobs.md").read_text()
+
+
+SCRIPT = """
+import dataclasses, tiflow
+
+SEEN, PADDING = [], "{padding}"
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+@tiflow.task
+def move(point):
+    return Point(point.x + bool(PADDING))
+
+@tiflow.job
+def walk(point, depth):
+    SEEN.append(depth)
+    point = move(move.submit(point))
+    tiflow.sleep(0.1)
+    assert isinstance(point, Point) and SEEN == [depth]
+    return walk.submit(point, depth - 1) if depth else point
+
+with tiflow.cluster():
+    assert [walk.submit(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
+"""
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluster: Cluster, size: int):
+    script = SCRIPT.format(padding=os.urandom(size).hex())
+    subprocess.run([sys.executable, "-"], input=script, text=True, env=cluster.client_environment(), check=True)

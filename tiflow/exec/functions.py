@@ -9,13 +9,14 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, Struct, msgpack
+from msgspec.structs import replace
 
 from tiflow.exec.mask import Mask
 from tiflow.exec.pages import Pages
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import Call, GroupSpec, Python
+from tiflow.spec.model import MASTER_GROUP, Call, GroupSpec, Python
 from tiflow.spec.packs import Pack
-from tiflow.spec.python import hints, last_resort, modules, packing
+from tiflow.spec.python import code, hints, last_resort, packing
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import Attempt, Process, importing, run
 
@@ -55,7 +56,8 @@ class Functions:
 
     def __init__(self, process: Process | None = None) -> None:
         self._process = process
-        self._has_modules = False
+        self._code: code.Code | None = None  #: of durable jobs; all tasks of a process have the same
+        self._submitted: tuple[int, Any] = 0, None  #: uid of the job for which that was loaded last, and its function
         self._path: tuple[str, ...] = ()
         self._blob_dir = ""
         self._pages = Pages()
@@ -69,6 +71,8 @@ class Functions:
         self._blob_dir = batch.blob_dir
         if work.path != self._path:
             self._set_path(work.path, has_env=batch.spec.packages is not None)
+        if type(work) is Python and work.durable:
+            return self._durable(batch, work, _decode(batch.items[index - batch.start]))
         if self._calls is not None:
             self._calls.begin()
         if type(work) is Call:
@@ -80,8 +84,6 @@ class Functions:
             item = _decode(batch.items[index - batch.start]) if batch.items else index
         else:
             item = index if (raw := self._pages.item(batch.spec, batch.blob_dir, index)) is None else _decode(raw)
-        if work.durable:
-            return self._durable(batch, work, item)
         if work.pickled:
             return _result, self._pickle_loader().function(work, item)
         function = self._found.get(work.function) or self._find(work.function)
@@ -89,14 +91,24 @@ class Functions:
 
     def _durable(self, batch: Batch, work: Python, item: Any) -> tuple[Callable[..., bytes], Any]:
         """The part of the client that replays jobs is called like a function of the user."""
-        if work.modules and not self._has_modules:
-            packed = work.modules
-            modules.install(packed if isinstance(packed, bytes) else packing.read_file(batch.blob_dir, packed))
-            self._has_modules = True
-        function = self._pickle_loader().function(work, None)[0] if work.pickled else self._find(work.function)
+        if self._code is None:
+            data = work.code
+            self._code = code.install(data if isinstance(data, bytes) else packing.read_file(batch.blob_dir, data))
+        if self._code.pickled and (batch.spec.name == MASTER_GROUP or self._submitted[0] != batch.job_uid):
+            self._pickle_loader().begin()  # each replay begins with the same globals of the script
+            self._submitted = batch.job_uid, self._load(work, self._code.pickled, self._code.main)
+        if work.pickled:
+            function = self._load(work, work.pickled, self._code.main)
+        elif self._code.pickled and work.function == self._code.function:
+            function = self._submitted[1]
+        else:
+            function = self._find(work.function)
         mask = batch.mask if batch.spec.secrets else None
         attempt = Attempt(batch.spec, batch.attempt, batch.failures, batch.project, batch.blob_dir, mask)
-        return self._find(DURABLE), (self._process, attempt, function, item)
+        return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
+
+    def _load(self, work: Python, pickled: bytes, main: bytes) -> Callable[..., Any]:
+        return self._pickle_loader().function(replace(work, pickled=pickled, main=main), None)[0]
 
     def _pickle_loader(self) -> "Calls":
         if self._calls is None:
@@ -138,7 +150,7 @@ class Functions:
                 raise CannotRun(f"module {module_name!r} has no function {qualified!r}") from None
         if not callable(found):
             raise CannotRun(f"{name!r} is not a function but of type {type(found).__name__}")
-        function: Callable[[Any], Any] = self._found.setdefault(name, found)
+        function: Callable[[Any], Any] = found if module_name == "__main__" else self._found.setdefault(name, found)
         return function
 
 

@@ -589,7 +589,7 @@ def _key(assignment: Assignment) -> Key:
     assert type(work) is Python or type(work) is Call
     spec = assignment.spec
     files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
-    code = (assignment.project, work.modules, work.main) if type(work) is Python and work.durable else None
+    code = (assignment.project, work.code) if type(work) is Python and work.durable else None
     return (
         0 if code else assignment.job_uid,
         work.path,

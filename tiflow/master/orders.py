@@ -273,13 +273,13 @@ def assignment(
 
 def _with_code_and_inputs(state: State, job: Job, group: Group, placement: Placement) -> GroupSpec:
     """Steps have the code of their job master, and their executor fetches the large outcomes that they need."""
-    spec, code, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
+    spec, master, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
     assert isinstance(spec.work, Python)
-    assert isinstance(code, Python)
+    assert isinstance(master, Python)
     numbers = group.steps[placement.start : placement.stop] if steps.blobs else ()
     needs = (need for number in numbers for need in steps.steps[number].spec.needs)
     inputs = map(Attachment, dict.fromkeys(filter(None, map(steps.blobs.get, needs))))
-    work = replace(spec.work, main=code.main, modules=code.modules)
+    work = replace(spec.work, code=master.code)
     return replace(spec, work=work, attachments=(*spec.attachments, *inputs))
 
 

@@ -139,8 +139,8 @@ def group_size(spec: GroupSpec) -> int:
     match spec.work:
         case Command(argv, env):
             size += sum(map(len, argv)) + sum(len(name) + len(value) for name, value in env.items())
-        case Python(pickled=pickled, main=main, modules=modules):
-            size += len(pickled) + len(main) + len(modules)
+        case Python(pickled=pickled, main=main, code=code):
+            size += len(pickled) + len(main) + len(code)
         case Call(functions, main=main, initializer=initializer):
             size += sum(map(len, functions)) + len(main) + len(initializer)
         case Framework(config=config):

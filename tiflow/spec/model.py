@@ -98,8 +98,8 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     cloudpickle: str = ""  #: as in Call
     #: whether this is the function of `tiflow.job`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
     durable: Annotated[bool, Since(5)] = False
-    #: the user's modules as they were at the submission (`spec.python.modules`); a blob is among the attachments
-    modules: Annotated[bytes | Blob, Since(5)] = b""
+    #: of a durable job, and instead of `main` (`spec.python.code`); a blob is among the attachments
+    code: Annotated[bytes | Blob, Since(5)] = b""
 
 
 class Call(Record, frozen=True, tag="call", tag_field="work"):

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -26,7 +27,7 @@ def name_of(function: Callable[..., Any]) -> str:
 def group_of_steps(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any]) -> GroupSpec:
     """Return a group without tasks. `options`: `PoolOptions`. Raises InvalidArgument, and the errors of pickling."""
     group = _group(master, function, checked(options, PoolOptions))
-    return replace(group, work=replace(group.work, main=b"", modules=b""))  # the leader adds these to assignments
+    return replace(group, work=replace(group.work, code=b""))  # the leader adds it to assignments
 
 
 def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> GroupSpec:
@@ -42,10 +43,16 @@ def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str,
     return job_spec((with_items(_group(master, function, given), MASTER_GROUP, [item]),), given, open=True)
 
 
+def _name_in_script(function: Callable[..., Any]) -> str:
+    name = getattr(function, "__qualname__", "")
+    return name if vars(sys.modules["__main__"]).get(name) is function else ""
+
+
 def _group(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any]) -> GroupSpec:
     name = f"{getattr(function, '__module__', '')}:{getattr(function, '__qualname__', name_of(function))}"
     assert isinstance(master.work, Python)
-    pickled = b"" if calls.has_name(function) else pickler.dump_for_call(function)[0]
+    is_in_code = calls.has_name(function) or name == f"__main__:{_name_in_script(function)}"
+    pickled = b"" if is_in_code else pickler.dump_for_call(function)[0]
     work = replace(master.work, function=name, pickled=pickled)
     group = group_spec(MASTER_GROUP, work, {**options, "working_dir": ""})
     packages = group.packages or master.packages

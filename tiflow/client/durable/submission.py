@@ -3,14 +3,13 @@
 import hashlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
-
-from msgspec.structs import replace
 
 from tiflow import terminal
 from tiflow.client import submission
@@ -24,14 +23,17 @@ from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
-from tiflow.spec.python import calls, last_resort, modules, pickler, running, versions
+from tiflow.spec.python import calls, code, last_resort, pickler, running, versions
 from tiflow.spec.python.reducers import MAIN_NAMES
 
-MODULES_INLINE_BYTES_MAX = 4 << 10  #: each job has a copy of these in the memory of each master
+CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
+UPLOADS_KEPT = 32
 SOURCES_BYTES_MAX = 32 << 20
 
 _sources: dict[str, tuple[object, str, bytes]] = {}  #: by name of a module: its spec, its file, and the content
-_uploaded: WeakKeyDictionary[Client, dict[str, tuple[bytes, Blob, Upload]]] = WeakKeyDictionary()  #: by project
+#: by project and code; least recently used first
+_uploaded: WeakKeyDictionary[Client, dict[tuple[str, bytes], tuple[Blob, Upload]]] = WeakKeyDictionary()
+_lock = threading.Lock()
 
 
 def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
@@ -58,12 +60,13 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     given = checked(job._job_options(), JobOptions)
     work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
-    packed = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
-    version = hashlib.sha256(packed + work.pickled).hexdigest()[:8]
-    work = replace(work, durable=True, modules=packed, python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    if len(packed) > MODULES_INLINE_BYTES_MAX:
-        work = _with_blob(client, work, packed, upload)
-        attachments += (Attachment(work.modules),)  # type: ignore[arg-type]
+    modules = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
+    version = hashlib.sha256(modules + work.pickled).hexdigest()[:8]
+    whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
+    if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
+        whole = _blob_of(client, whole, upload)
+        attachments += (Attachment(whole),)
+    work = Python(work.function, work.path, b"", b"", versions.PYTHON, calls.CLOUDPICKLE, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
     labels = {"function": specs.name_of(job._function)} | ({} if has_files else {"version": version})
     given["labels"] = labels | dict(given.get("labels", {}))
@@ -82,16 +85,20 @@ def _dump_main(*key: object) -> bytes:
     return pickler.dump_main()
 
 
-def _with_blob(client: Client, work: Python, packed: bytes, upload: Upload) -> Python:
-    """The client keeps the newest modules in the cluster, so that further jobs need no upload."""
-    known = _uploaded.setdefault(client, {}).get(upload.project)
-    if known is None or known[0] != packed or any(map(upload.blobs.confirm, known[2].leases)):
-        own = upload.another()
-        blob = own.add(packed, name="the modules of the job")
-        own.flush()
-        known = _uploaded[client][upload.project] = packed, blob, own
-    upload.used.append(known[2])
-    return replace(work, modules=known[1])
+def _blob_of(client: Client, data: bytes, upload: Upload) -> Blob:
+    """The client keeps its newest code in the cluster, so that further jobs need no upload."""
+    with _lock:
+        kept = _uploaded.setdefault(client, {})
+        known = kept.pop((upload.project, data), None)
+        if known is None or any(map(upload.blobs.confirm, known[1].leases)):
+            own = upload.another()
+            known = own.add(data, name="the code of the job"), own
+            own.flush()
+        kept[upload.project, data] = known
+        if len(kept) > UPLOADS_KEPT:
+            del kept[next(iter(kept))]
+    upload.used.append(known[1])
+    return known[0]
 
 
 @lru_cache(maxsize=16)
@@ -108,7 +115,7 @@ def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
         if isinstance(file, str) and file.endswith(".py") and file.startswith(starts):
             if name not in _sources or _sources[name][0] is not spec:
                 try:
-                    _sources[name] = spec, file, modules.source_of(file, spec)
+                    _sources[name] = spec, file, code.source_of(file, spec)
                 except OSError:  # it was deleted; only a job that imports it fails
                     continue
             found[name] = _sources[name][1:]
@@ -117,7 +124,7 @@ def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
             f"the modules of this program have {terminal.size(size)}, and a job can have "
             f"{terminal.size(SOURCES_BYTES_MAX)} of them; give it working_dir or env instead"
         )
-    return modules.pack(found)
+    return code.pack(found)
 
 
 @cache

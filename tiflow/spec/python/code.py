@@ -1,18 +1,32 @@
-"""The user's own modules as part of a job, so that it keeps running the code with which it was submitted."""
+"""The code of a durable job as it was at its submission: its function, its script, and the user's modules."""
 
 import linecache
 import sys
 import zlib
-from collections.abc import Mapping
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import CodeType
 from typing import Any, TypeAlias
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
-Sources: TypeAlias = Mapping[str, tuple[str, bytes]]  #: by the name of a module: its file, and the content
+Sources: TypeAlias = dict[str, tuple[str, bytes]]  #: by the name of a module: its file, and the content
 
-_decode = msgpack.Decoder(dict[str, tuple[str, bytes]]).decode
+
+class Code(Struct, array_like=True):
+    """The content of `Python.code`."""
+
+    function: str  #: of the job that was submitted; with the next two as in `Python`
+    pickled: bytes
+    main: bytes
+    modules: bytes  #: see `pack`
+
+
+decode = msgpack.Decoder(Code).decode
+_decode_sources = msgpack.Decoder(Sources).decode
+
+
+def encode(function: str, pickled: bytes, main: bytes, modules: bytes) -> bytes:
+    return msgpack.encode(Code(function, pickled and zlib.compress(pickled), main, modules))
 
 
 def pack(sources: Sources) -> bytes:
@@ -26,13 +40,16 @@ def source_of(file: str, spec: object) -> bytes:
     return (loader if isinstance(loader, _Loader) else SourceFileLoader("", file)).get_data(file)
 
 
-def install(packed: bytes) -> None:
-    """Import these modules from the given sources from now on. Their files need not exist."""
-    sources = _decode(zlib.decompress(packed))
+def install(data: bytes) -> Code:
+    """Import the modules of encoded code from its sources from now on, whatever their files have. Return the code."""
+    code = decode(data)
+    code.pickled = code.pickled and zlib.decompress(code.pickled)
+    sources = _decode_sources(zlib.decompress(code.modules)) if code.modules else {}
     for name in sources:
         if name in sys.modules and name.partition(".")[0] != "tiflow":  # the user's may shadow one that was preloaded
             del sys.modules[name]
     sys.meta_path.insert(0, _Finder(sources))
+    return code
 
 
 class _Finder:
