@@ -164,7 +164,8 @@ class _Display:
     def _follow(self) -> None:
         try:
             while not self._shown.is_final:
+                began_s = time.thread_time()
                 self.update()
-                time.sleep(REFRESH_S)
+                time.sleep(REFRESH_S + 20 * (time.thread_time() - began_s))  # counting many futures takes long
         finally:
             _live.remove(self)
