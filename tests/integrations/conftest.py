@@ -42,7 +42,7 @@ def prefect_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[
 
     with subprocess.Popen(command, env=os.environ | settings) as server:
         try:
-            eventually(is_up, within_s=90, retry=(OSError,))
+            eventually(is_up, within_s=180, retry=(OSError,))
             yield settings
         finally:
             server.terminate()

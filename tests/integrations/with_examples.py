@@ -137,7 +137,7 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
             deployment = f"{environment['PREFECT_API_URL']}/deployments"
             id = eventually(lambda: httpx.get(f"{deployment}/name/nightly/nightly").json().get("id"), within_s=60)
             post = partial(httpx.post, f"{deployment}/{id}/create_flow_run", json={"state": {"type": "SCHEDULED"}})
-            start = partial(eventually, lambda: print("STATUS", r := post(), r.text[:100]) or r.is_success)
+            start = partial(eventually, lambda: post().is_success)  # the server may refuse while it is busy
         else:
             start = partial(python, "nightly_dask.py")
         (tmp_path / "a.txt").write_text("a")
