@@ -314,4 +314,5 @@ with tiflow.cluster():
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluster: Cluster, size: int):
     script = SCRIPT.format(padding=os.urandom(size).hex())
-    subprocess.run([sys.executable, "-"], input=script, text=True, env=cluster.client_environment(), check=True)
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-"], input=script, text=True, env=environment, check=True)
