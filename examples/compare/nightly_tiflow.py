@@ -18,5 +18,6 @@ def load(texts):
     Path("report.txt").write_text("".join(texts))
 
 
-with tiflow.cluster():
-    load.submit(transform.map(extract.map(["a", "b", "c"]))).result()
+@tiflow.job(cron="30 2 * * *", on_failure="https://chat.example/hook")
+def nightly():
+    load.submit(transform.map(extract.map(["a", "b", "c"])))

@@ -226,6 +226,7 @@ def test_large_values_copies_async_tasks_and_limits():
         replay()
         return basket, sizes, spans, large
 
+    assert result(same, data := os.urandom(100_000)) == data  # the next job may get the same process
     basket, sizes, spans, large = result(job, data := os.urandom(300_000))
     assert (basket, sizes, large) == (Basket([]), [300_000] * 3 + [4], data)
     assert (times := [at for both in spans for at in both]) == sorted(times)

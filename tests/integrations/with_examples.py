@@ -128,7 +128,7 @@ def test_nightly(tool: str, environment: dict[str, str], tmp_path: Path, popen: 
         if tool == "tiflow":
             stack.enter_context(mock.patch.dict(os.environ, environment))
             environment["TIFLOW_MASTER_ADDRS"] = stack.enter_context(local_cluster())
-            assert python('-m tiflow schedule create nightly --cron "30 2 * * *" --file nightly_tiflow.toml') == 0
+            assert python("-m tiflow deploy nightly_tiflow.py") == 0
             start = partial(python, "-m tiflow schedule trigger nightly")
         elif tool == "prefect":
             server = popen([sys.executable, "nightly_prefect.py"], cwd=tmp_path, env=environment)

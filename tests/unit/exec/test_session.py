@@ -12,6 +12,7 @@ from tiflow.exec.agent import Agent
 from tiflow.exec.gate import Gate
 from tiflow.exec.journal import Journal
 from tiflow.exec.session import Identity, Session
+from tiflow.exec.step_calls import StepCalls
 from tiflow.rpc.callers import Connections
 
 GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
@@ -25,6 +26,7 @@ def idle_runner() -> Any:
     return SimpleNamespace(
         agent=agent,
         members=members,
+        step_calls=StepCalls(),
         do=lambda _: None,
         set_final_report=lambda _: None,
         join_cluster=lambda _: None,
