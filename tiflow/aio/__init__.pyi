@@ -28,9 +28,11 @@ from tiflow.spec.model import (
     JobSpec,
 )
 from tiflow.spec.overview import ClusterOverview, Dashboard
+from tiflow.spec.step_views import JobSteps
 from tiflow.spec.views import (
     Checkpoint,
     ClusterInfo,
+    Deployment,
     Ended,
     ExecutorInfo,
     Explanation,
@@ -101,6 +103,12 @@ class Client:
         """Store a value in the cluster, and return a handle that tasks accept in its place."""
     async def clone(self, id: str, *, new_id: str = "") -> JobHandle:
         """Submit a job again, with the same description and items."""
+    async def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
+        """Store a durable job with its code in the cluster, as a schedule with the name of the function."""
+    async def start(
+        self, name: str, /, *args: Any, id: str = "", kwargs: Mapping[str, Any] | None = None
+    ) -> JobHandle:
+        """Start the newest version of a deployed job. It is not a run of its schedule, which may also be paused."""
     async def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value."""
     def map(
@@ -235,6 +243,8 @@ class Client:
         """Return the checkpoints of a long-running job."""
     async def signal(self, job: str | JobHandle, name: str, value: object = None) -> None:
         """Send a value to a durable job, which gets it once from `tiflow.wait_for_signal(name)`, now or later."""
+    async def steps(self, id: str, *, start: int = 1, limit: int = 1000) -> JobSteps:
+        """Return the recorded steps of a durable job, and the signals that it has not taken. Loads no pickles."""
     async def result(self, id: str, *, timeout_s: float | None = None) -> Any:
         """Wait for a durable job, and return the value of its function, or raise its exception."""
     async def whoami(self) -> Principal:
@@ -306,6 +316,8 @@ class JobHandle:
         """Wait for the durable job, and return the value of its function. See `Client.result`."""
     async def signal(self, name: str, value: object = None) -> None:
         """Send a signal to the durable job. See `Client.signal`."""
+    async def steps(self, *, start: int = 1, limit: int = 1000) -> JobSteps:
+        """Return the recorded steps of the durable job. See `Client.steps`."""
     async def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""
     async def pause(self) -> JobInfo:

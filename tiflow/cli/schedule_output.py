@@ -10,33 +10,37 @@ from tiflow.errors import InvalidArgument
 if TYPE_CHECKING:
     from tiflow.spec.views import RunInfo, ScheduleInfo
 
+_WIDE = ("OVERLAP", "MISSED", "KEEP", "VERSION")
+
 
 def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
     print_table(
-        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", "OVERLAP", "MISSED", "KEEP", "NOTE"),
+        ("NAME", "CRON", "TIMEZONE", "NEXT", "LAST", "RUNNING", "LAST RUN", *_WIDE, "NOTE"),
         [
             (
                 one.name,
-                one.cron,
-                one.timezone,
-                "paused" if one.paused else when(one.next_at_ms),
+                one.cron or "-",
+                one.timezone if one.cron else "-",
+                "paused" if one.paused else when(one.next_at_ms) if one.cron else "on request",
                 when(one.last_at_ms),
                 sum(run.ended_at_ms is None for run in one.runs),
                 one.runs[0].state if one.runs else "-",
                 one.overlap,
                 one.missed,
                 one.keep,
+                one.version or "-",
                 one.note or "-",
             )
             for one in schedules
         ],
-        wide=("OVERLAP", "MISSED", "KEEP"),
+        wide=_WIDE,
     )
 
 
 def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
     settings = ("overlap", info.overlap), ("missed", info.missed), ("keep", info.keep)
-    print_fields([("name", info.name), ("cron", f"{info.cron} ({info.timezone})"), *settings, *more])
+    cron = f"{info.cron} ({info.timezone})" if info.cron else ""
+    print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *more])
 
 
 def print_schedule(info: "ScheduleInfo") -> None:
@@ -67,6 +71,8 @@ def print_runs(runs: Iterable["RunInfo"]) -> None:
 def next_run(info: "ScheduleInfo") -> str:
     if info.paused:
         return "paused"
+    if not info.cron:
+        return f"on request: tiflow job start {info.name}"
     if info.next_at_ms is None:
         return "no further times"
     relative = when(info.next_at_ms)

@@ -49,7 +49,7 @@ from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Work, advertised
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
-from tiflow.spec.views import JobInfo
+from tiflow.spec.views import Deployment, JobInfo
 from tiflow.startup import Deferred
 from tiflow.values import parse_addresses
 
@@ -303,6 +303,52 @@ class Client(JobMethods):
         with ids.submission_token() as token:
             job = self._masters.call(api.CloneJob(id, new_id, token, self._clock.now_ms()))
         return JobHandle(self, job.id, job.uid, _is_awaited=True)
+
+    def deploy(self, job: Callable[..., Any], *, project: str = "", dry_run: bool = False) -> Deployment:
+        """Store a durable job with its code in the cluster, as a schedule with the name of the function.
+
+        With the option `cron` it starts by itself; `start` starts it with arguments. This replaces the previous
+        version and its settings, but a paused schedule stays paused. Jobs that have started keep their code.
+
+        Args:
+            job: A function of `tiflow.job`, or what its method `options` returns.
+            project: Default: that of the function, of the context, or of the previous version.
+            dry_run: Change nothing, and return what would happen.
+
+        Raises:
+            InvalidArgument: An option is invalid, or the function has `cron` and needs arguments.
+            AlreadyExists: A schedule of a job file has the same name.
+        """
+        from tiflow.client.durable.deployment import deploy
+
+        check_type("project", project, str)
+        return deploy(self, job, project, dry_run)
+
+    def start(self, name: str, /, *args: Any, id: str = "", kwargs: Mapping[str, Any] | None = None) -> JobHandle:
+        """Start the newest version of a deployed job. It is not a run of its schedule, which may also be paused.
+
+        Example::
+
+            print(client.start("order", "book", id="order-42", kwargs={"express": True}).result())
+
+        Args:
+            name: Name of the function.
+            args: Its arguments.
+            id: Id of the new job. Default: a generated one.
+            kwargs: Its keyword arguments.
+
+        Raises:
+            NotFound: No job is deployed under this name.
+            InvalidArgument: An argument cannot be pickled. Arguments that the function refuses fail the job.
+            AlreadyExists, ResourceExhausted: See `submit`.
+        """
+        from tiflow.client.durable.deployment import start
+
+        check_type("name", name, str)
+        check_type("id", id, str)
+        if not isinstance(kwargs, Mapping | None):
+            raise InvalidArgument(f"kwargs = {kwargs!r:.80}: must be a dict")
+        return start(self, name, args, kwargs or {}, id)
 
     def run(self, function: Callable[..., T], /, *args: Any, **options: Unpack[TaskOptions]) -> T:
         """Call `function(*args)` on an executor, as a job with one task, and return its value.

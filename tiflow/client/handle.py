@@ -13,6 +13,7 @@ from tiflow.client.logs import LogChunk
 from tiflow.client.results import Result
 from tiflow.errors import NotFound
 from tiflow.spec.model import JobSpec
+from tiflow.spec.step_views import JobSteps
 from tiflow.spec.views import JobChange, JobInfo, TaskInfo
 
 if TYPE_CHECKING:
@@ -80,6 +81,10 @@ class JobHandle:
     def signal(self, name: str, value: object = None) -> None:
         """Send a signal to the durable job. See `Client.signal`."""
         self.client.signal(self, name, value)
+
+    def steps(self, *, start: int = 1, limit: int = 1_000) -> JobSteps:
+        """Return the recorded steps of the durable job. See `Client.steps`."""
+        return self.client.steps(self.id, start=start, limit=limit)
 
     def cancel(self) -> JobInfo:
         """Cancel the job. See `Client.cancel`."""

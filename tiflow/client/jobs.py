@@ -19,7 +19,7 @@ from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
 from tiflow.client.options import check_type
-from tiflow.client.progress import follow
+from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, TaskFailed
 from tiflow.rpc import api
@@ -31,6 +31,7 @@ from tiflow.spec.job_filter import JobFilter, parse_states
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, JobSpec, decode_results
 from tiflow.spec.parse import master_work
 from tiflow.spec.python.encoding import decode_plain
+from tiflow.spec.step_views import JobSteps, job_steps
 from tiflow.spec.update import master_of
 from tiflow.spec.views import (
     Ended,
@@ -186,7 +187,7 @@ class JobMethods(ClusterMethods):
         """Run the failed and canceled tasks of an ended job again.
 
         Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The timeouts of
-        the job and its counts of failures and retries start over.
+        the job and its counts of failures and retries start over. A durable job continues at the step that has failed.
 
         Args:
             id: The job id.
@@ -324,10 +325,7 @@ class JobMethods(ClusterMethods):
                     return
                 continue
             if time.monotonic() >= deadline_s:
-                raise OutcomeUnknown(
-                    f"job {id} is still {job.state} after {timeout_s:g} s "
-                    f"({job.succeeded + job.failed + job.canceled + job.skipped} of {job.total} tasks have ended)"
-                )
+                raise OutcomeUnknown(f"job {id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
             time.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
 
@@ -437,6 +435,8 @@ class JobMethods(ClusterMethods):
         timestamps: bool = False,
     ) -> Iterator[LogChunk]:
         """Yield the output of a task.
+
+        The function of a durable job has a new attempt after each wait. `steps` names the attempt of each call.
 
         Example::
 
@@ -564,6 +564,19 @@ class JobMethods(ClusterMethods):
         if len(data) > INLINE_BYTES_MAX:
             raise InvalidArgument(f"value: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send its URL")
         self._masters.call(api.SendSignal(id, name, data, ids.new_uid(self._rng), getattr(job, "uid", 0)))
+
+    def steps(self, id: str, *, start: int = 1, limit: int = 1_000) -> JobSteps:
+        """Return the recorded steps of a durable job, and the signals that it has not taken. Loads no pickles.
+
+        Args:
+            id: The job id.
+            start: Number of the first step.
+            limit: Maximum number of steps. A page with large results has fewer; continue at its `next`.
+
+        Raises:
+            NotFound, FailedPrecondition: The job does not exist, or is not a durable job.
+        """
+        return job_steps(self._masters.call(api.ListSteps(id, start=start, limit=limit)))
 
     def result(self, id: str, *, timeout_s: float | None = None) -> Any:
         """Wait for a durable job, and return the value of its function, or raise its exception.

@@ -43,6 +43,8 @@ class Rate:
 
 def counts(info: "JobInfo") -> str:
     """Format the tasks by state, for example `120 ok, 3 failed, 8 running`. Zeros are left out."""
+    if info.durable:  # its function is one task, also while it sleeps
+        return f"{info.running} running" if info.running else "no step is running"
     waiting = info.total - _ended(info) - info.running
     named = {
         "ok": info.succeeded,
@@ -53,6 +55,13 @@ def counts(info: "JobInfo") -> str:
         "waiting": waiting,
     }
     return ", ".join(f"{number} {name}" for name, number in named.items() if number) or "no tasks yet"
+
+
+def how_far(info: "JobInfo") -> str:
+    """Return the end of a message about a job that has not ended in time."""
+    if info.durable:
+        return f" ({info.waiting[0]})" if info.waiting else ""
+    return f" ({_ended(info)} of {info.total} tasks have ended)"
 
 
 def _ended(info: "JobInfo") -> int:

@@ -66,7 +66,10 @@ from tiflow.spec.overview import Alert as Alert
 from tiflow.spec.overview import ClusterOverview as ClusterOverview
 from tiflow.spec.overview import Dashboard as Dashboard
 from tiflow.spec.overview import Problem as Problem
+from tiflow.spec.step_views import JobSteps as JobSteps
+from tiflow.spec.step_views import StepInfo as StepInfo
 from tiflow.spec.views import ClusterInfo as ClusterInfo
+from tiflow.spec.views import Deployment as Deployment
 from tiflow.spec.views import ExecutorInfo as ExecutorInfo
 from tiflow.spec.views import Explanation as Explanation
 from tiflow.spec.views import FollowUpInfo as FollowUpInfo

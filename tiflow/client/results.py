@@ -252,7 +252,7 @@ class Collector:
             self._updates, self._ended = None, True
             return False
         self._job_ended = update.job.ended
-        is_durable = update.job.type == "durable"  # its result is that of its function
+        is_durable = update.job.durable  # its result is that of its function
         for group in update.job.groups[:1] if is_durable else update.job.groups:
             done = self._done.setdefault(group.name, bytearray())
             done.extend(bytes(max(0, group.total - len(done))))  # a larger group may have reused the name

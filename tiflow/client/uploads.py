@@ -31,7 +31,7 @@ class Upload:
         self.leases: list[Lease] = []
         self.used: list[object] = []  #: handles that must last as long
         self.error: TiflowError | None = None  #: why some blobs were not sent; `flush` raises it again
-        self._dry_run = dry_run
+        self.dry_run = dry_run
         self._lock = threading.RLock()
         self._known: set[Blob] = set()
         self._pending: dict[Blob, Read] = {}
@@ -60,7 +60,7 @@ class Upload:
         for view in views:
             digest.update(view)
         blob = Blob(digest.hexdigest(), sum(map(len, views)))
-        if blob in self._known or self._dry_run:
+        if blob in self._known or self.dry_run:
             return blob
         if blob.size_bytes > ALONE_BYTES:
             self._send({blob: partial(_read_views, views, list(accumulate(map(len, views), initial=0)))}, name)
@@ -81,7 +81,7 @@ class Upload:
             if os.fstat(file.fileno()).st_size <= ALONE_BYTES:
                 return self.add(file.read(), name=name or path)
             blob = Blob(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
-            if not (blob in self._known or self._dry_run):
+            if not (blob in self._known or self.dry_run):
                 self._send({blob: partial(_read_file, file, threading.Lock())}, name or path)
         return blob
 

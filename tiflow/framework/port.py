@@ -46,6 +46,8 @@ RESERVED_ROUTES: Final = frozenset(
         "results",
         "resume",
         "retry",
+        "signal",
+        "steps",
         "tasks",
         "timeline",
     }

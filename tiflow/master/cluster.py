@@ -116,7 +116,8 @@ class ClusterService:
     # ---- schedules
 
     async def create_schedule(self, request: api.CreateSchedule, caller: Caller) -> ScheduleInfo:
-        leader, cron = self._jobs.leader, normalize(request.cron)
+        leader = self._jobs.leader
+        cron = normalize(request.cron) if request.cron or not request.spec.durable else ""
         command = PutSchedule(
             request.name,
             replace(self._jobs.with_retry_policy(request.spec), id=request.name),  # each run gets its own id
@@ -126,7 +127,7 @@ class ClusterService:
             request.overlap,
             request.missed,
             request.keep,
-            next_fire_ms(cron, request.timezone, self._proposer.wall_ms()),
+            next_fire_ms(cron, request.timezone, self._proposer.wall_ms()) if cron else 0,
             request.paused,
             replaces=request.replaces,
             runs=await orphaned_runs(self._jobs.state, request.name, request.spec.project),
@@ -170,7 +171,8 @@ class ClusterService:
     async def _set_paused(self, name: str, *, paused: bool) -> ScheduleInfo:
         leader = self._jobs.leader
         schedule = find_schedule(self._jobs.state, name)
-        next_ms = 0 if paused else next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms())
+        fires = schedule.cron and not paused
+        next_ms = next_fire_ms(schedule.cron, schedule.timezone, self._proposer.wall_ms()) if fires else 0
         schedule = await self._proposer.propose(PauseSchedule(name, paused, next_ms))
         leader.wake()
         return schedule_info(self._jobs.state, schedule)
@@ -367,6 +369,8 @@ def _master_info(node: NodeStatus, **more: object) -> MasterInfo:
 
 
 async def _times(schedule: Schedule, from_ms: int, count: int) -> list[int]:
+    if not schedule.cron:
+        return []
     coming = fire_times(schedule.cron, schedule.timezone, from_ms - 1)
     # the search for a rare date takes milliseconds
     return await offload(lambda: list(islice(coming, min(count, TIMES_MAX))))

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from tiflow import terminal
@@ -27,6 +28,7 @@ from tiflow.spec.views import JobInfo, MetadataInfo
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
 EACH_MAX = 5  #: problems of one state
 JOBS_MAX = 100  #: jobs of one state that are looked at
+WALKED_MAX = 20_000  #: jobs of one state among which these are chosen, which takes 2 ms
 LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
 ARCHIVE_S_MAX = 0.5
 
@@ -96,18 +98,33 @@ class OverviewService:
     async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
         own = state.summaries(principal.projects)
         lists = (one.uids.get(name, []) for one in own for name in ("Created", "Running"))
-        oldest = sorted(uid for uids in lists for uid in uids[: JOBS_MAX // len(own)])
+        awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
+        oldest = sorted(uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own)))
         jobs = [job_info(state, job) async for uid in in_slices(oldest) if (job := state.job_of(uid))]
         reasons = await self._jobs.wait_reasons(jobs)
         failing = [
-            Problem("job", job.id, "failing", _failures(job), job.submitted_at_ms) for job in jobs if job.failed
+            Problem("job", job.id, "failing", _failures(job), job.submitted_at_ms)
+            for job in jobs
+            if job.failed and not job.durable  # its function handles the failures of its steps
         ]
         waiting = [
-            Problem("job", job.id, "waiting", reason.text, job.submitted_at_ms)
+            Problem("job", job.id, "waiting", reason.text, since_ms)
             for job in jobs
-            if (reason := reasons.get(job.uid)) and (reason.is_urgent or now_ms - job.submitted_at_ms > LONG_WAIT_MS)
+            if (reason := reasons.get(job.uid)) and not reason.awaits_step
+            if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
         ]
         return failing + waiting
+
+
+def _is_suspended(state: State, uid: int) -> bool:
+    """Whether this is a durable job that needs no executor now. Thousands of them must not hide other jobs."""
+    return uid in state.steps.jobs and uid not in state.waiting and uid not in state.of_job
+
+
+def _progress_ms(state: State, job: JobInfo) -> int:
+    """Return the time of the submission, or of the newest change of a step."""
+    step = next(reversed(state.steps.of(job.uid).steps.values()), None)
+    return max(step.began_at_ms, step.ended_at_ms) if step else job.submitted_at_ms
 
 
 def _end_ms(job: JobInfo) -> int:

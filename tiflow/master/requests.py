@@ -45,6 +45,7 @@ from tiflow.rpc.api import (
     RenewClient,
     Request,
     ResumeSchedule,
+    StartJob,
     UpdateSchedule,
     check_request_size,
     decode_reply,
@@ -173,7 +174,7 @@ class Api:
             if (about and not is_routine) or outcome == PermissionDenied.code:
                 subject, project = about or subject_of(self._reader.state, right, request)
                 project = getattr(reply, "project", project)  # also of an archived job
-                if type(request) is CloneJob and outcome != PermissionDenied.code:
+                if isinstance(request, CloneJob | StartJob) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
                 if getattr(request, "dry_run", False):
                     subject += " (dry run)"

@@ -74,6 +74,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         ),
         times_ms=tuple(times_ms),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
+        version=schedule.spec.labels.get("version", "") if schedule.spec.durable else "",
     )
 
 

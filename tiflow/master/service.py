@@ -6,12 +6,13 @@ so that an answer is never older than its request.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
 
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.ids import is_new_id
-from tiflow.master.access.shown import shown_spec
+from tiflow.master.access.shown import shown_spec, shown_steps
 from tiflow.master.archive import DatabaseArchive
 from tiflow.master.job_list import LIST_MAX, list_jobs
 from tiflow.master.leader import Leader
@@ -22,7 +23,7 @@ from tiflow.master.slices import in_slices
 from tiflow.master.state_reader import StateReader, job_not_found
 from tiflow.master.steps import step_page
 from tiflow.master.task_list import get_grid
-from tiflow.master.views import check_task, data_bytes, first_error, job_info, last_failure
+from tiflow.master.views import check_task, data_bytes, first_error, job_info, last_failure, open_steps
 from tiflow.master.wait_reasons import Reason, WaitReasons
 from tiflow.master.watch import Watch
 from tiflow.raft.node import RaftNode
@@ -181,7 +182,8 @@ class Service(StateReader):
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
-        if not (job.spec.open and not job.spec.is_pool and error):  # the error of the job master is sufficient
+        # the error of the job master is sufficient, and a durable job may have handled those of its steps
+        if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
         leader = self.reading_leader
@@ -197,7 +199,17 @@ class Service(StateReader):
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
             follow_up=await self._follow_up_info(job.follow_up) if job.follow_up else None,
+            parent=await self._parent_id(job),
         )
+
+    async def _parent_id(self, job: Job) -> str:
+        """Return "" if the job has no parent, or if that was deleted or cannot be read."""
+        if job.parent is None:
+            return ""
+        uid, state = job.parent[0], self.state
+        with suppress(Unavailable):
+            state = state if uid in state.job_ids else await self.archived("", uid) or state
+        return state.job_ids.get(uid, "")
 
     async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
         if not follow_up.id:
@@ -384,11 +396,16 @@ class Service(StateReader):
         if not job.spec.durable:
             raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.job")
         if request.only_end:
-            return StepPage(tuple(filter(None, [end_of(state, job.uid)])))
-        return step_page(state.steps.of(job.uid), request.start, request.limit)
+            page = StepPage(tuple(filter(None, [end_of(state, job.uid)])))
+        else:
+            page = step_page(state.steps.of(job.uid), request.start, request.limit)
+        return replace(
+            page, steps=shown_steps(page.steps, caller.principal), states=open_steps(state, job, page.steps)
+        )
 
     async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
         spec = find_schedule(await self.read(), request.name).spec
+        caller.principal.check_sees(spec.project, f"schedule {request.name}")  # it may be another one by now
         if not spec.durable:
             raise FailedPrecondition(
                 f"{request.name} is not a function of @tiflow.job; use `tiflow schedule trigger`"

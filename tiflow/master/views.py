@@ -13,8 +13,9 @@ from tiflow.meta.records import JobRow
 from tiflow.sched.model import Executor, Group, Job, JobState, ResultRow, Story, job_state
 from tiflow.sched.state import State
 from tiflow.sched.story import steps_of
-from tiflow.sched.views import job_type
+from tiflow.sched.views import Tasks, job_type, task_states
 from tiflow.spec.model import Millis
+from tiflow.spec.steps import Step
 from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
 
 UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
@@ -174,6 +175,21 @@ def ended_info(state: State, number: int, row: ResultRow) -> Ended:
         address=address,
         results=row.results,
     )
+
+
+def open_steps(state: State, job: Job, steps: Iterable[Step]) -> dict[int, tuple[str, int]]:
+    """Return `StepPage.states`."""
+    found: dict[int, tuple[str, int]] = {}
+    tasks: dict[str, list[Tasks]] = {}  #: by group
+    for step in (one for one in steps if one.outcome is None):
+        status, attempt = "canceled" if job.closed else "running" if step.child_uid else "waiting", step.attempt
+        if group := state.groups.get((job.uid, step.group)):
+            if group.name not in tasks:
+                tasks[group.name] = list(task_states(state, group, 0, group.count))
+            task = tasks[group.name][step.index]
+            status, attempt = "running" if task.executor else status, task.attempt or attempt
+        found[step.spec.number] = status, attempt
+    return found
 
 
 def check_task(state: State, job: Job, group: str, index: int) -> None:

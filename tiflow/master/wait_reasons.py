@@ -17,6 +17,7 @@ class Reason(Struct, frozen=True):
     is_urgent: bool = False  #: whether the job would also wait in an idle cluster, or lacks a member
     revision: int = 0
     at_s: float = float("-inf")
+    awaits_step: bool = False  #: see `Explanation`
 
 
 class WaitReasons:
@@ -48,4 +49,5 @@ def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
         return Reason("", False, job.revision, monotonic())
     has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
-    return Reason(first.summary, has_none or (job.long_running and not first.candidates), job.revision, monotonic())
+    is_urgent = has_none or (job.long_running and not first.candidates)
+    return Reason(first.summary, is_urgent, job.revision, monotonic(), first.awaits_step)

@@ -930,7 +930,7 @@ METHODS: dict[str, type[Request[Any]]] = {
 #: the methods that a follower answers from its own copy if the caller asks for it
 STALE_READS = frozenset((
     GetJob, ListJobs, ListTasks, GetAttempts, GetErrors, GetTimeline, JobEvents, GetJobStory, ListExecutors,
-    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects,
+    ListExecutorTasks, GetSchedule, ListSchedules, ListProjects, ListSteps,
 ))  # fmt: skip
 
 encode = msgpack.Encoder().encode

@@ -55,10 +55,18 @@ from tiflow.sched.schedules import spec_of_run
 from tiflow.sched.state import State
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_groups
-from tiflow.spec.model import ERROR_CHARS_MAX, LABEL_CHARS_MAX, MASTER_GROUP, Framework, GroupSpec, JobSpec
+from tiflow.spec.model import (
+    CRON_CHARS_MAX,
+    ERROR_CHARS_MAX,
+    LABEL_CHARS_MAX,
+    MASTER_GROUP,
+    Framework,
+    GroupSpec,
+    JobSpec,
+)
 from tiflow.spec.packages import check_sent
 from tiflow.spec.record import check_format
-from tiflow.spec.rules import Length, check_fields, check_id
+from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
@@ -248,6 +256,9 @@ def _ask_once(state: State, command: AskOnce) -> AskOnce:
 def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
     """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
     check_fields(command)
+    if not command.spec.durable:  # a deployed function can be started by its name, so it needs no times
+        Length(1, CRON_CHARS_MAX).check("cron", command.cron)
+        Between(1, 1 << 53).check("next_at_ms", command.next_at_ms)
     check_job(replace(command.spec, id=command.name))
     for group in all_groups(command.spec):
         check_sent(group)

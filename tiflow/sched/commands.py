@@ -247,13 +247,13 @@ class PutSchedule(Record, frozen=True, tag=15):
 
     name: Annotated[Id, Length(1, SCHEDULE_NAME_CHARS_MAX)]
     spec: JobSpec
-    cron: Annotated[str, Length(1, CRON_CHARS_MAX)]
+    cron: Annotated[str, Length(0, CRON_CHARS_MAX)]  #: "", only for a durable job: it never fires
     timezone: Annotated[str, Length(1, TOKEN_CHARS_MAX)]
     token: Token
     overlap: Annotated[str, OneOf(("skip", "allow", "replace"))]
     missed: Annotated[str, OneOf(("skip", "run-once"))]
     keep: Annotated[int, Between(1, SCHEDULE_KEEP_MAX)]
-    next_at_ms: Annotated[Millis, Between(1, 1 << 53)]
+    next_at_ms: Annotated[Millis, Between(0, 1 << 53)]
     paused: bool = False
     spec_bytes: int = 0
     replaces: Annotated[bool, Since(4)] = False  #: whether an existing schedule is changed instead; it keeps its runs

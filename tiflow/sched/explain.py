@@ -45,16 +45,32 @@ def explain(
     """
     job = state.job_of(uid)
     groups = [group for group in state.groups_of(job) if group.waiting] if job else []
-    if not groups:
-        return
+    for_steps = {group.name: group for group in groups if job and not job.paused and _awaits_step(state, group)}
+    if others := [group for group in groups if group.name not in for_steps]:  # first, because these may be stuck
+        yield from _explain_placing(state, others, now_ms, targets, depth, keys)
+    for group in for_steps.values():
+        held = _awaited(state, group)
+        who = f"{group.name}: {group.waiting} of {group.count} tasks wait:" if group.steps else "waits"
+        yield Explanation(group.name, group.waiting, group.count, held, 0, (), 0, f"{who} {held}", awaits_step=True)
+
+
+def _explain_placing(
+    state: State,
+    groups: list[Group],
+    now_ms: Millis,
+    targets: Mapping[str, int],
+    depth: Depth,
+    keys: Container[str] | None,
+) -> Iterator[Explanation]:
+    uid = groups[0].uid
+    job = state.jobs[state.job_ids[uid]]
     alive = [state.executors[one] for one in state.names.values()]
     rooms = {executor.uid: Room.of(state, executor, targets.get(executor.uid, _ALL)) for executor in alive}
     depth = no_backlog_for_members(state, depth)
     if any(depth(uid, group.name) for group in groups):
         hold_slots(state, rooms.values(), depth)
-    workers = workers_by_kind(state, job) if job else {}
+    workers = workers_by_kind(state, job)
     for group in groups:
-        assert job is not None
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         filters = _filters(state, group, demand, now_ms, targets, rooms)
         held = _hold_reason(state, job, group, now_ms) or missing_secret(state, job, group, keys)
@@ -158,8 +174,6 @@ def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
         return "the job is paused"
     if not group.held and (earlier := recomputed_input(job, group, state.groups)):
         return f"after {earlier}, whose lost output files are computed again"
-    if group.awaits or (group.steps and (group.uid, group.name) not in state.retries):
-        return _awaited(state, group)
     if group.held:
         return why_not(job, group, state.groups_of(job))
     project = state.project(job.spec.project)
@@ -171,6 +185,10 @@ def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
         if wait_ms > 0:
             return f"they failed before; the next retry is due in {wait_ms} ms"
     return ""
+
+
+def _awaits_step(state: State, group: Group) -> bool:
+    return bool(group.awaits or (group.steps and (group.uid, group.name) not in state.retries))
 
 
 def _awaited(state: State, group: Group) -> str:

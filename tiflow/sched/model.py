@@ -208,6 +208,11 @@ class Group(Record, frozen=True):
         return self.count - self.succeeded - self.failed - self.running - self.revoked
 
     @property
+    def queued(self) -> int:
+        """Like `waiting`, without the job master of a suspended durable job, which asks nothing of the cluster."""
+        return 0 if self.awaits else self.waiting
+
+    @property
     def canceled(self) -> int:
         if self.closed and not self.was_skipped:
             return self.count - self.succeeded - self.failed - self.running

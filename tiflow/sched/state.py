@@ -366,7 +366,7 @@ class State(Tables):
         return job is not None and at_ms in _deadlines(job)
 
     def _update_usage(self, group: Group, old: Group | None) -> None:
-        waiting = group.waiting - (old.waiting if old else 0)
+        waiting = group.queued - (old.queued if old else 0)
         running = group.running - group.blocked - (old.running - old.blocked if old else 0)
         if waiting or running:
             self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)

@@ -118,3 +118,6 @@ class StepPage(Record, frozen=True):
     next: int = 0  #: first number of the next page; 0: there is none
     total: int = 0
     signals: dict[str, int] = {}  #: how many have come with each name that no step has taken yet
+    states: dict[
+        int, tuple[str, int]
+    ] = {}  #: `StepInfo.state` and the attempt of those that have not ended, by number

@@ -83,7 +83,7 @@ class JobInfo(Struct, frozen=True):
     id: str = ""  #: id that the user chose, or a generated one
     uid: int = 0  #: unique number of the submission; a later job with the same id has another one
     state: str = ""  #: Created, Running, Pausing, Paused, Canceling, Canceled, Finished or Failed
-    type: str = ""  #: command, python, pool, or the job type of a long-running job
+    type: str = ""  #: command, python, pool, durable, or the job type of a long-running job
     project: str = ""  #: project whose quotas the job uses
     groups: tuple[GroupProgress, ...] = ()  #: progress of each group of tasks
     submitted_at_ms: Millis = 0  #: time of the submission
@@ -99,6 +99,12 @@ class JobInfo(Struct, frozen=True):
     labels: dict[str, str] = {}  #: labels of the job
     data_bytes: int | None = None  #: size of its large values, items and files; only from `Client.get`
     follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Client.get`
+    parent: str = ""  #: id of the durable job of which this job is a step; only from `Client.get`
+
+    @property
+    def durable(self) -> bool:
+        """Whether the job is a function of `tiflow.job`. Its numbers of tasks say nothing about its progress."""
+        return self.type == "durable"
 
     @property
     def long_running(self) -> bool:
@@ -226,6 +232,7 @@ class Explanation(Struct, frozen=True):
     filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
     candidates: int  #: executors that could run a task now
     summary: str  #: the reasons in one sentence
+    awaits_step: bool = False  #: whether they wait for a step of their durable job, and so need no executor yet
 
 
 class ProjectInfo(Struct, frozen=True):
@@ -258,7 +265,7 @@ class ScheduleInfo(Struct, frozen=True):
     """A schedule with its next and its latest runs."""
 
     name: str  #: name of the schedule
-    cron: str  #: cron expression
+    cron: str  #: cron expression; "" for a deployed job that starts only on request
     timezone: str  #: name of the time zone in which `cron` is evaluated
     overlap: str  #: skip, allow or replace, if the previous run has not ended
     missed: str  #: skip or run-once, for times without a leader
@@ -272,6 +279,17 @@ class ScheduleInfo(Struct, frozen=True):
     times_ms: tuple[Millis, ...] = ()  #: times of the next runs, if requested
     project: str = ""  #: project of its runs; older masters do not send it
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
+    version: str = ""  #: version of the code of a deployed job; "" for other schedules
+
+
+class Deployment(Struct, frozen=True):
+    """The outcome of `Client.deploy`."""
+
+    name: str  #: name of the function and of its schedule
+    version: str  #: a digest of the code; jobs have it as their label `version`
+    previous: str  #: the version that was deployed before, which may be the same; "" if there was none
+    older: dict[str, int]  #: jobs of the function that have not ended and run other versions, by version
+    schedule: ScheduleInfo  #: the schedule
 
 
 class TaskInfo(Struct, frozen=True):

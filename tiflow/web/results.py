@@ -14,7 +14,7 @@ from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
 from tiflow.spec.counting import has_more_values
-from tiflow.spec.model import KeptResult, decode_results
+from tiflow.spec.model import MASTER_GROUP, KeptResult, decode_results
 from tiflow.spec.python.encoding import Pickled
 from tiflow.spec.python.json_copy import with_named_floats
 from tiflow.spec.views import Ended, JobUpdate
@@ -70,6 +70,8 @@ async def _parts(call: Call) -> AsyncGenerator[bytes, None]:
 async def _page(call: Call, update: JobUpdate) -> AsyncGenerator[bytes, None]:
     part = b""
     for row in update.rows:
+        if update.job.durable and row.group != MASTER_GROUP:  # its only result is that of its function
+            continue
         values = decode_results(row.results) if row.results else ()
         for index in range(row.start, row.stop):
             value = values[index - row.start] if values else b""

@@ -11,7 +11,20 @@ from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile
 from tiflow.spec.views import ExecutorInfo, JobInfo, MasterInfo, ProjectInfo, ScheduleInfo, SecretInfo
-from tiflow.web import access, attempts, bulk, cluster, downloads, engine, events, jobs, logs, overview, results
+from tiflow.web import (
+    access,
+    attempts,
+    bulk,
+    cluster,
+    downloads,
+    durable,
+    engine,
+    events,
+    jobs,
+    logs,
+    overview,
+    results,
+)
 from tiflow.web.route import Call, Empty, Page, Parameters, Route
 
 #: by the reply of a method: the type of the answer, and the function that makes it
@@ -60,6 +73,10 @@ ROUTES = (
     direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),
     direct("POST", "jobs/{id}/clone", "Submit a job again under another id", api.CloneJob, (409, 429)),
+    Route("POST", "jobs/{id}/signal", "Send a signal to a durable job", durable.send_signal, Empty,
+          body=durable.Signal, errors=(409, 429), takes_key=True),
+    Route("GET", "jobs/{id}/steps", "List the steps of a durable job", durable.list_steps, durable.Steps,
+          durable.StepQuery, errors=(409,)),
     Route("GET", "jobs/{id}/tasks", "List tasks", jobs.list_tasks, jobs.Tasks, jobs.TaskFilter),
     Route("GET", "jobs/{id}/tasks/{group}/{index}", "Get a task and its attempts", attempts.get_task,
           TaskAttempts),
@@ -88,6 +105,8 @@ ROUTES = (
     direct("POST", "schedules/{name}/pause", "Pause a schedule", api.PauseSchedule),
     direct("POST", "schedules/{name}/resume", "Resume a schedule", api.ResumeSchedule),
     direct("POST", "schedules/{name}/trigger", "Start a run now", api.TriggerSchedule, (409, 429)),
+    Route("POST", "schedules/{name}/start", "Start a deployed job with arguments", durable.start_job, engine.Job,
+          body=durable.Start, errors=(409, 429), takes_key=True),
 
     direct("GET", "projects", "List projects", api.ListProjects, key="projects"),
     Route("GET", "projects/{name}", "Get the quotas of a project", cluster.get_project, ProjectInfo),

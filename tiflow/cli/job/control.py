@@ -99,7 +99,8 @@ def retry(group: str, tasks: tuple[Task, ...], waits: bool, **options: Any) -> i
     """Retry the failed tasks of jobs that have ended.
 
     Tasks that failed or were canceled run again as new attempts, and so do groups that were skipped because of them.
-    Tasks that succeeded keep their results. --all selects canceled jobs only with --state canceled.
+    Tasks that succeeded keep their results. --all selects canceled jobs only with --state canceled. A durable job
+    continues at the step that has failed, with the code that it had.
 
     \b
     Examples:
@@ -199,10 +200,9 @@ def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
             job = client.wait(id, timeout_s=timeout_s and max(0.0, began_s + timeout_s - time.monotonic()))
         except OutcomeUnknown:
             if not (job := client.get(id)).ended:
-                done = job.succeeded + job.failed + job.canceled + job.skipped
-                raise _TimedOut(
-                    f"job {id} is still {job.state} after {timeout_s:g} s ({done} of {job.total} tasks have ended)"
-                ) from None
+                from tiflow.client.progress import how_far
+
+                raise _TimedOut(f"job {id} is still {job.state} after {timeout_s:g} s{how_far(job)}") from None
         states.add(job.state)
         return job
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tiflow.client.client import Client
     from tiflow.spec.views import FollowUpInfo, JobInfo, TaskInfo
 
-SHOWN_MEMBERS = 100
+SHOWN_MEMBERS, SHOWN_STEPS = 100, 10
 
 
 @command(reads=True, stale=True)
@@ -79,7 +79,7 @@ def _flat(table: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
 
 
 def _first_failed(client: "Client", info: "JobInfo") -> "TaskInfo | None":
-    for group in [one for one in info.groups if one.failed and not info.long_running][:1]:
+    for group in [one for one in info.groups if one.failed and not (info.long_running or info.durable)][:1]:
         with suppress(InvalidArgument, FailedPrecondition, NotFound):  # older masters; a pool has dropped the group
             return next(iter(client.tasks(info.id, group=group.name, state="failed", limit=1)), None)
     return None
@@ -106,6 +106,7 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("id", info.id),
             ("state", info.state),
             ("type", info.type),
+            ("parent", info.parent),
             ("project", info.project if info.project != "default" else ""),
             ("labels", ", ".join(f"{key}={value}" for key, value in info.labels.items())),
             ("data", size(info.data_bytes) if info.data_bytes else ""),
@@ -115,7 +116,8 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("took", took(info)),
             ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
             *(_failure_fields(info, failed) if failed else ()),
-            *(("skipped" if info.ended else "waiting", reason) for reason in info.waiting),
+            ("see", f"tiflow job logs {info.id}" * (info.durable and info.state == "Failed")),
+            *(("skipped" if info.ended else "waiting", reason.removeprefix("waits ")) for reason in info.waiting),
             ("follow-up", _follow_up(info.follow_up) if info.follow_up else ""),
             ("waiting", "unknown without a leader" * (given().is_stale and not info.ended)),
             ("members", "unknown without a leader" * (given().is_stale and info.long_running)),
@@ -124,6 +126,9 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
     echo()
     if info.members:
         _show_members(info)
+        return
+    if info.durable:
+        _show_steps(client, info)
         return
     print_table(
         ("GROUP", "TASKS", "OK", "FAILED", "CANCELED", "SKIPPED", "RUNNING", "WAITING", "CPU", "MEMORY"),
@@ -143,6 +148,17 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             for one in info.groups
         ],
     )
+
+
+def _show_steps(client: "Client", info: "JobInfo") -> None:
+    from tiflow.cli.job.durable import print_steps
+
+    page = client.steps(info.id, limit=SHOWN_STEPS)
+    if page.total > SHOWN_STEPS:
+        page = client.steps(info.id, start=page.total - SHOWN_STEPS + 1, limit=SHOWN_STEPS)
+    print_steps(page)
+    if page.total > len(page.steps):
+        echo(f"… {page.total} in total; see `tiflow job steps {info.id}`")
 
 
 def _show_members(info: "JobInfo") -> None:

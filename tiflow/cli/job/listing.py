@@ -91,7 +91,9 @@ def print_jobs(jobs: Iterable["JobInfo"], *, with_project: bool = False) -> None
 
 
 def _progress(job: "JobInfo") -> str:
-    if job.long_running or not job.total:  # workers come and go, so their number says nothing
+    if (
+        job.long_running or job.durable or not job.total
+    ):  # workers and steps come and go, so their number says nothing
         return "   -"
     return f"{percent(job):>4} {job.succeeded}/{job.total}"
 

@@ -17,11 +17,12 @@ from tiflow.cli.options import given
 from tiflow.cli.output import byte_printer, echo, iso_time, note, print_record
 from tiflow.cli.tasks import Task
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
+from tiflow.spec.model import MASTER_GROUP
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
     from tiflow.client.logs import LogChunk
-    from tiflow.spec.views import JobInfo, TaskInfo
+    from tiflow.spec.views import JobInfo, JobStory, TaskInfo
 
 POLL_S = 1.0
 STREAMS_MAX = 100  #: attempts that are followed at the same time; a master relays 128 for each caller
@@ -48,6 +49,22 @@ class LogPrinter:
             if _newest_attempt(one) and (not previous or one.attempt > 1):
                 task = Task(one.group, one.index)
                 for part in self._parts(task, one.attempt - 1 if previous else attempt, follow=False):
+                    self._print(task, part)
+        return self._exit_code()
+
+    def print_attempts(self, client: "Client", info: "JobInfo", follow: bool) -> int:
+        """Print all attempts of a durable job in the order of their placement. Return the exit code."""
+        printed: set[tuple[Task, int]] = set()
+        for job in client.watch(info.id) if follow else [info]:
+            story = client.story(job.id)
+            attempts = [one for one in _attempts(story) if one not in printed]
+            groups = {group.name for group in client.get(job.id).groups}  # `job` may be older than the story
+            if not printed and (story.omitted or any(task.group not in groups for task, _ in attempts)):
+                note("the job no longer lists some of its oldest steps, so their output is missing")
+            printed.update(attempts)
+            for task, attempt in attempts:
+                self._names_tasks = task.group != MASTER_GROUP
+                for part in self._parts(task, attempt, follow) if task.group in groups else ():
                     self._print(task, part)
         return self._exit_code()
 
@@ -123,6 +140,15 @@ class LogPrinter:
         if not (self._has_printed or self._is_incomplete):
             note("these tasks have no output")
         return int(self._is_incomplete)
+
+
+def _attempts(story: "JobStory") -> dict[tuple[Task, int], None]:
+    """Return the attempts that were placed, in order. A story may have dropped the first ones of the job master."""
+    placed = [step for step in story.steps if step.executor]
+    first = next((step.attempt for step in placed if step.group == MASTER_GROUP), 2) if story.omitted else 1
+    attempts = [(Task(MASTER_GROUP, 0), attempt) for attempt in range(1, first)]
+    attempts += [(Task(step.group, index), step.attempt) for step in placed for index in range(step.start, step.stop)]
+    return dict.fromkeys(attempts)
 
 
 def _newest_attempt(task: "TaskInfo") -> int:

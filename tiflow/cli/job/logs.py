@@ -61,7 +61,8 @@ def logs(
     """Print the output of tasks.
 
     Without --task, --failed or --all, it prints the only task, the job master, or the first failed tasks; otherwise
-    it asks. Lines of several tasks begin with [GROUP/INDEX].
+    it asks. Lines of several tasks begin with [GROUP/INDEX]. Of a durable job it prints all attempts of the function
+    and of its steps, one after the other; --tail applies to each, and --follow continues until the job has ended.
 
     Stdout goes to stdout, stderr to stderr. Control characters are escaped on a terminal, but not in a pipe or a
     file. Timestamps are precise to a second, or to a thousandth of the time for which the attempt had run.
@@ -89,6 +90,8 @@ def logs(
         end_with_reader()
     read = partial(client.logs, job_id, stream=stream, since_s=since_s, tail_lines=tail, timestamps=timestamps)
     printer, several = LogPrinter(read, timestamps), None
+    if info.durable and not (task or failed or group or attempt or previous):
+        return printer.print_attempts(client, info, follow)
     if not (task or failed or every):
         several = _first_failed(client, info, group)
         task = None if several else _choose(info, group)

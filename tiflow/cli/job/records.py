@@ -10,6 +10,11 @@ class SubmittedJob(Struct, frozen=True):
     uid: int
 
 
+class SentSignal(Struct, frozen=True):
+    id: str  #: of the job
+    name: str
+
+
 class JobDescription(Struct, frozen=True):
     """The description of a job with secrets masked, as in REST."""
 

@@ -67,10 +67,10 @@ def run(
                 return 0
             handle = client.submit(spec, project=project)
         if detach:
-            _print_id(handle)
+            print_id(handle)
             return 0
         outlast_outages()
-        info, states = _follow(handle), set()
+        info, states = follow_job(handle), set()
         if results_file is not None:
             states = write_results(results_file, handle.results(outcomes=True, pickles=False))
     if not (output == "-" and given().quiet) and not print_data(info):
@@ -128,7 +128,7 @@ def submit(
         if dry_run:
             _show_check(client.check(spec, project=project))
         else:
-            _print_id(client.submit(spec, from_job=from_job or "", project=project))
+            print_id(client.submit(spec, from_job=from_job or "", project=project))
 
 
 @command()
@@ -137,12 +137,13 @@ def submit(
 def clone(job_id: str, new_id: str) -> None:
     """Submit a job again, with the same description and items, and print the new id.
 
-    All tasks run again. `tiflow job retry` runs only those that failed.
+    All tasks run again. `tiflow job retry` runs only those that failed. A durable job starts from its top, with
+    the same arguments and version of the code.
 
     \b
     Example: tiflow job clone nightly --id nightly-2
     """
-    _print_id(connect().clone(job_id, new_id=new_id))
+    print_id(connect().clone(job_id, new_id=new_id))
 
 
 @command()
@@ -188,7 +189,7 @@ def _load(file: str, job_id: str, project: str, sets: tuple[str, ...]) -> "tuple
     return spec, project
 
 
-def _print_id(handle: "JobHandle") -> None:
+def print_id(handle: "JobHandle") -> None:
     from tiflow.cli.job.records import SubmittedJob
 
     if not print_data(SubmittedJob(handle.id, handle.uid)):
@@ -203,7 +204,7 @@ def _show_check(info: "JobInfo") -> None:
             echo(re.sub(r"\d+ of \d+ tasks wait: (.*); they are about to be placed", _STARTS, reason))
 
 
-def _follow(handle: "JobHandle") -> "JobInfo":
+def follow_job(handle: "JobHandle") -> "JobInfo":
     from tiflow.client.progress import follow
 
     note(f"submitted job {handle.id}")

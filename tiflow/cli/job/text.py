@@ -22,6 +22,7 @@ _REASONS = (
     (r"reached its quota of (\d+) slots", r"project quota (\1 slots)"),
     (r"the next retry is due", "the next retry"),
     (r"about to be placed", "placement"),
+    (r"for step \d+[^:]*: (.+), at ", r"\1"),
     (r"tasks wait: (.+)", r"\1"),
 )
 
@@ -29,6 +30,8 @@ _REASONS = (
 def verdict(info: "JobInfo") -> str:
     if info.long_running:  # its workers come and go, so their number says nothing
         return f"job {info.id} is {info.state} after {took(info)}"
+    if info.durable:
+        return f"job {info.id} is {info.state} after {took(info)}" + f": {info.error.strip()}" * bool(info.error)
     if not info.total:
         return f"job {info.id} is {info.state}: it had no tasks"
     parts = [f"{info.succeeded} of {info.total} tasks succeeded"]

@@ -142,6 +142,8 @@ def _ask_about_job(state: State, job: JobInfo, verb: Verb) -> State:
         else f"This holds back {plural(waiting, 'waiting task')} and lets {job.running:,} running finish.",
         "resume": f"This lets {plural(waiting, 'waiting task')} start.",
     }[verb]
+    if job.durable:  # its future steps are unknown
+        effect = "It continues." if verb == "resume" else "It begins no further steps."
     answer = str(job.running) if verb == "cancel" and job.running > TYPED_ABOVE else "y"
     question = f"{verb.capitalize()} job {job.id}? {effect}"
     return replace(state, asking=Order(verb, job.id, job.uid, question, answer), typed="")

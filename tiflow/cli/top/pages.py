@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from tiflow.cli.cells import safe, wrap
 from tiflow.cli.output import span, when
 from tiflow.cli.top.state import Page, State, ended_tasks, job_rate
-from tiflow.cli.top.tables import STYLES, executor_state, pairs, progress
+from tiflow.cli.top.tables import STYLES, executor_state, pairs, progress, wait_style
 from tiflow.cli.top.text import Line, Span, Style, plural, rate
 from tiflow.spec.views import ExecutorInfo, JobInfo
 from tiflow.terminal import size
@@ -81,7 +81,7 @@ def _name(name: str) -> Span:
 
 def _job(state: State, page: Page, job: JobInfo) -> Iterator[Field]:
     yield "state", job.state, STYLES.get(job.state, "")
-    if (per_s := job_rate(state, job)) and not job.long_running:
+    if (per_s := job_rate(state, job)) and not (job.long_running or job.durable):
         yield "rate", f"{rate(per_s)} tasks/s, about {span((job.total - ended_tasks(job)) / per_s)} left", ""
     yield "type", f"{job.type}, in project {job.project}", ""
     yield "labels", pairs(job.labels), ""
@@ -89,7 +89,7 @@ def _job(state: State, page: Page, job: JobInfo) -> Iterator[Field]:
     yield "times", ", ".join(f"{name} {when(at_ms)}" for name, at_ms in times if at_ms), ""
     yield "error", job.error, "bad"
     for reason in job.waiting[:ENTRIES_MAX]:
-        yield "skipped" if job.ended else "waiting", reason, "warn"
+        yield "skipped" if job.ended else "waiting", reason.removeprefix("waits "), wait_style(job)
     for error in page.errors.errors[:ENTRIES_MAX] if page.errors else ():
         places = ", ".join(f"{count:,} on {name}" for name, count in list(error.executors.items())[:5])
         yield f"{error.count:,} failed", error.message, "bad"

@@ -58,7 +58,7 @@ def age(state: State, from_ms: int | None, to_ms: int | None = None) -> str:
 
 
 def progress(job: JobInfo) -> Line:
-    if job.long_running:  # its workers come and go, so their number says nothing
+    if job.long_running or job.durable:  # workers and steps come and go, so their number says nothing
         return [Span(job.type, "dim")]
     parts: list[tuple[int, Style]] = [(job.succeeded, "dim" if job.ended else "good"), (job.failed, "bad")]
     return [*bar(parts, job.total, BAR_CELLS), Span(f" {percent(job):>4}")]
@@ -78,10 +78,15 @@ def _natural(name: str) -> list[Any]:
     return [int(part) if odd % 2 else part for odd, part in enumerate(re.split("([0-9]{1,18})", name))]
 
 
+def wait_style(job: JobInfo) -> Style:
+    """A durable job that only waits for its steps is healthy."""
+    return "dim" if job.waiting and job.waiting[0].startswith("waits for ") else "warn"
+
+
 def _job_note(job: JobInfo) -> Line:
     if job.error or job.ended:
         return [Span(job.error, "bad")]
-    return [Span("; ".join(map(short_reason, job.waiting)), "warn")]
+    return [Span("; ".join(map(short_reason, job.waiting)), wait_style(job))]
 
 
 def _executor_note(one: ExecutorInfo) -> Line:

@@ -28,6 +28,7 @@ from tiflow.spec.python.reducers import MAIN_NAMES
 
 MODULES_INLINE_BYTES_MAX = 4 << 10  #: each job has a copy of these in the memory of each master
 SOURCES_BYTES_MAX = 32 << 20
+ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 _sources: dict[str, tuple[object, str, bytes]] = {}  #: by name of a module: its spec, its file, and the content
 _uploaded: WeakKeyDictionary[Client, dict[str, tuple[bytes, Blob, Upload]]] = WeakKeyDictionary()  #: by project
@@ -44,7 +45,7 @@ def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Ma
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
     """Raises InvalidArgument, and the errors of `upload`."""
     try:
-        return job_arguments(args, kwargs, lambda data: data if len(data) <= INLINE_BYTES_MAX else upload.add(data))
+        return job_arguments(args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data))
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
@@ -52,19 +53,24 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
 
 
 def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload) -> JobSpec:
-    """Return a job that is not shipped yet. Raises InvalidArgument, and the errors of `upload`."""
+    """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = checked(job._job_options(), JobOptions)
     work, _, attachments = submission.python_work(job._function, (), None, upload)
     has_files = bool(given.get("working_dir", running.working_dir))
     packed = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
-    version = hashlib.sha256(packed + work.pickled).hexdigest()[:8]
     work = replace(work, durable=True, modules=packed, python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
     if len(packed) > MODULES_INLINE_BYTES_MAX:
         work = _with_blob(client, work, packed, upload)
         attachments += (Attachment(work.modules),)  # type: ignore[arg-type]
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
-    labels = {"function": specs.name_of(job._function)} | ({} if has_files else {"version": version})
+    if has_files:  # now, because the version is derived from them
+        from tiflow.client.sent_files import ship_files
+
+        group = ship_files(group, upload)
+    files = "".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file"))
+    version = hashlib.sha256(packed + work.pickled + files.encode()).hexdigest()[:8]
+    labels = {"function": specs.name_of(job._function), "version": version}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
         job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
@@ -73,6 +79,8 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
 
 def _with_blob(client: Client, work: Python, packed: bytes, upload: Upload) -> Python:
     """The client keeps the newest modules in the cluster, so that further jobs need no upload."""
+    if upload.dry_run:
+        return replace(work, modules=upload.add(packed))
     known = _uploaded.setdefault(client, {}).get(upload.project)
     if known is None or known[0] != packed or any(map(upload.blobs.confirm, known[2].leases)):
         own = upload.another()

@@ -1,10 +1,11 @@
-"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles and config."""
+"""What a caller is shown of a job. Viewers do not see its input: environment, items, pickles, config and signals."""
 
 from msgspec.structs import replace
 
 from tiflow.security.principal import SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import Call, Command, Framework, JobSpec, Python, Work
+from tiflow.spec.steps import SIGNAL, Step
 from tiflow.spec.views import TaskInfo
 
 
@@ -34,6 +35,17 @@ def _shown(spec: JobSpec, *, sees_input: bool) -> JobSpec:
 
 def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
     return tasks if principal.has_role(SUBMITTER) else [replace(task, item="") for task in tasks]
+
+
+def shown_steps(steps: tuple[Step, ...], principal: Principal) -> tuple[Step, ...]:
+    """The values of signals are input. So are arguments, which could be guessed from their digest."""
+    return steps if principal.has_role(SUBMITTER) else tuple(map(_without_input, steps))
+
+
+def _without_input(step: Step) -> Step:
+    is_signal = step.spec.kind == SIGNAL
+    outcome = replace(step.outcome, data=b"") if step.outcome and is_signal else step.outcome
+    return replace(step, spec=replace(step.spec, digest=0), outcome=outcome)
 
 
 def _outline(work: Work) -> Work:

@@ -17,6 +17,7 @@ from tiflow.sched.draft import Draft
 from tiflow.sched.model import Group, Job, Placement, group_spec, job_state
 from tiflow.sched.state import State
 from tiflow.sched.tables import GroupKey
+from tiflow.spec.model import MASTER_GROUP
 
 _OLD_JOBS = (commands.RestoreJob, commands.UnarchiveJob)  #: they add jobs whose events were counted before
 
@@ -85,9 +86,10 @@ class WorkMetrics:
     def _wait_ms(self, state: State, job: Job, placement: Placement) -> int | None:
         """Return how long the tasks of a new placement were ready; None: unknown."""
         key = placement.uid, placement.group
-        if placement.attempt > 1:
+        if placement.attempt > 1 or (job.spec.durable and placement.group != MASTER_GROUP):
             retry = state.retries.get(key, {}).get(placement.start)
-            return None if retry is None else state.now_ms - retry.due_at_ms
+            woken_at_ms = self._ready_at_ms.get(key, 0) if job.spec.durable else 0  # a sleep is no waiting time
+            return None if retry is None else state.now_ms - max(retry.due_at_ms, woken_at_ms)
         if (ready_at_ms := self._ready_at_ms.get(key)) is not None:
             return state.now_ms - ready_at_ms
         group = state.groups[key]

@@ -29,7 +29,7 @@ const STATES = {
   warn: "unhealthy failing stuck degraded unknown retry candidate",
   run: "running placed",
   pause: "paused pausing draining drained",
-  off: "canceled canceling skipped released",
+  off: "canceled canceling skipped released timed-out",
 };
 
 /** Return the name of the shape and of the color of a state. */
@@ -66,11 +66,14 @@ export function countsOf(job) {
   return Object.fromEntries(keys.map((key) => [key, sum([...job.groups, job.dropped], (group) => group[key])]));
 }
 
-export const isLongRunning = (job) => !["command", "python", "pool"].includes(job.type);
+export const isLongRunning = (job) => !["command", "python", "pool", "durable"].includes(job.type);
+export const isDurable = (job) => job.type === "durable";
 
 /** Return why tasks wait, without their number. A need that no executor meets makes other reasons irrelevant. */
 export const shortReason = (text = "") =>
-  text.match(/needs [^;]+: 0 of \d+ executors have it/)?.[0] ?? text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
+  text.match(/needs [^;]+: 0 of \d+ executors have it/)?.[0] ??
+  text.match(/^waits for step \d+[^:]*: (.+), at /)?.[1] ??
+  text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
 
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };

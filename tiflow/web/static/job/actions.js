@@ -4,7 +4,8 @@ import { get, pathOf, send } from "../api.js";
 import { Action, TYPED_FROM, confirm } from "../confirm.js";
 import { number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { countsOf, isLongRunning } from "../ui.js";
+import { countsOf, isDurable, isLongRunning } from "../ui.js";
+import { sendSignal } from "./steps.js";
 
 const NAMES_MAX = 10;
 const ORDERS = [
@@ -97,11 +98,14 @@ function retry(job) {
   const tasks = kinds.map(([state, count]) => plural(count, `${state} task`)).join(" and ");
   confirm({
     title: `Retry ${job.id}?`,
-    text: `This runs ${tasks}, but no task that has succeeded.`,
-    verb: "Retry tasks",
+    text: isDurable(job)
+      ? "This continues the job with the code that it had. Steps that have succeeded do not run again."
+      : `This runs ${tasks}, but no task that has succeeded.`,
+    verb: isDurable(job) ? "Retry job" : "Retry tasks",
     async run(_, key) {
       await unchanged([job], [job.state]);
       await send("POST", pathOf("jobs", job.id, "retry"), {}, key);
+      if (isDurable(job)) return `Retrying ${job.id}`;
       return `Retrying ${plural(failed + canceled + skipped, "task")} of ${job.id}`;
     },
   });
@@ -110,7 +114,7 @@ function retry(job) {
 function clone(job) {
   const effect = isLongRunning(job)
     ? "It starts without checkpoints."
-    : `It runs ${plural(countsOf(job).total, "task")}.`;
+    : `It runs ${isDurable(job) ? "all steps again" : plural(countsOf(job).total, "task")}.`;
   confirm({
     title: `Clone ${job.id}?`,
     text: `This submits a new job with the same description. ${effect}`,
@@ -130,7 +134,9 @@ function clone(job) {
 export function JobActions({ job }) {
   const isPool = job.type === "pool";
   const canRetry = !isPool && !isLongRunning(job) && ["Failed", "Canceled"].includes(job.state);
+  const takesSignals = isDurable(job) && !job.ended_at_ms;
   return html`
+    ${takesSignals && html`<${Action} needs="submitter" text="Signal" onClick=${() => sendSignal(job)} />`}
     ${canRetry && html`<${Action} needs="submitter" text="Retry" onClick=${() => retry(job)} />`}
     ${!isPool && html`<${Action} needs="submitter" text="Clone" onClick=${() => clone(job)} />`}
     <${Orders} jobs=${[job]} />`;
@@ -141,5 +147,5 @@ export function merged(old, job) {
   if (job.revision <= old.revision) return old;
   const isSame = old.state === job.state && old.uid === job.uid;
   const details = isSame ? { waiting: old.waiting, error: old.error, follow_up: old.follow_up } : { waiting: [] };
-  return { ...job, members: old.members, ...details };
+  return { ...job, members: old.members, parent: old.parent, ...details };
 }

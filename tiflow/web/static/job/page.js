@@ -4,10 +4,11 @@ import { pathOf, useData } from "../api.js";
 import { Pager } from "../controls.js";
 import { absolute, capital, number } from "../format.js";
 import { href, withQuery } from "../route.js";
-import { Command, Copy, Empty, Heading, Note, Table, countsOf, loaded } from "../ui.js";
+import { Command, Copy, Empty, Heading, Note, Table, countsOf, isDurable, loaded } from "../ui.js";
 import { JobActions, merged } from "./actions.js";
 import { Errors } from "./errors.js";
 import { Logs } from "./logs.js";
+import { Steps } from "./steps.js";
 import { Summary } from "./summary.js";
 import { Tasks } from "./tasks.js";
 import { Timeline } from "./timeline.js";
@@ -66,6 +67,7 @@ function Spec({ job }) {
 /** `command` is the subcommand of `tiflow job` that shows the same. `count` is a key of `countsOf`. */
 const TABS = [
   { tab: "", view: Summary, command: "get" },
+  { tab: "steps", view: Steps, command: "steps", only: isDurable },
   { tab: "tasks", view: Tasks, command: "tasks", count: "total" },
   { tab: "errors", view: Errors, command: "errors", count: "failed" },
   { tab: "timeline", view: Timeline, command: "story" },
@@ -74,6 +76,8 @@ const TABS = [
   { tab: "spec", view: Spec },
 ];
 
+const tabsOf = (job) => TABS.filter((one) => one.only?.(job) ?? true);
+
 function Tabs({ job, current }) {
   const counts = countsOf(job);
   const link = ({ tab, count = "" }) =>
@@ -81,7 +85,7 @@ function Tabs({ job, current }) {
       ${capital(tab || "overview")}${counts[count] > 0 && html` <span>${number(counts[count])}</span>`}
     </a>`;
   return html`<nav class="tabs" aria-label="Job">
-    ${TABS.map(link)}
+    ${tabsOf(job).map(link)}
     ${current.command && html`<${Command} text="tiflow job ${current.command} ${job.id}" />`}
   </nav>`;
 }
@@ -95,13 +99,14 @@ function Byline({ job, specs }) {
     ${work ? html`<code title=${work}>${work}</code>` : html`<span>${job.type}</span>`}
     <span>project <a href=${href("jobs", "", { project: job.project })}>${job.project}</a></span>
     <span>submitted ${absolute(job.submitted_at_ms)}${by && ` by ${by}`}</span>
+    ${job.parent && html`<span>a step of <a href=${href("jobs", job.parent)}>${job.parent}</a></span>`}
     ${secrets && html`<span>secrets <code title=${secrets}>${secrets}</code></span>`}
     ${labels.map((label) => html`<a class="tag" href=${href("jobs", "", { label })}>${label}</a>`)}
   </p>`;
 }
 
 function Body({ job, query }) {
-  const current = TABS.find((one) => one.tab === query.tab) ?? TABS[0];
+  const current = tabsOf(job).find((one) => one.tab === query.tab) ?? TABS[0];
   const specs = useData(withQuery(pathOf("jobs", job.id), { include_config: true })).data?.spec.groups ?? [];
   const poolHint = "In a pool, exceptions go to the caller. A call that has raised one counts as succeeded here.";
   return html`<${Byline} job=${job} specs=${specs} />

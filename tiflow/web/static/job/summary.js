@@ -14,6 +14,7 @@ import {
   Table,
   Took,
   countsOf,
+  isDurable,
   isLongRunning,
   loaded,
   shortReason,
@@ -21,6 +22,7 @@ import {
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
+import { RecentSteps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
 
@@ -144,7 +146,22 @@ function FollowUp({ id, state, reason }) {
   <//>`;
 }
 
-export function Summary({ job, query, specs }) {
+/** The numbers of tasks say nothing about a durable job, and to wait for a step is no problem. */
+function DurableSummary({ job }) {
+  const [reason] = job.waiting ?? [];
+  const awaitsStep = reason?.startsWith("waits for ");
+  const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
+  return html`
+    ${job.error && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
+    ${awaitsStep && html`<p><${State} of="waiting">${capital(reason)}<//></p>`}
+    ${reason && !awaitsStep && html`<${Section} title="Why tasks wait"><${Explanation} job=${job} /><//>`}
+    ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
+    <${Section} title="Latest steps" aside=${all}><${RecentSteps} job=${job} /><//>`;
+}
+
+export const Summary = (props) => html`<${isDurable(props.job) ? DurableSummary : TaskSummary} ...${props} />`;
+
+function TaskSummary({ job, query, specs }) {
   const counts = countsOf(job);
   const group = useGroup(job, query);
   const hasMembers = isLongRunning(job);

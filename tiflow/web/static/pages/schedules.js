@@ -5,7 +5,7 @@ import { Action, confirm } from "../confirm.js";
 import { Field, paged } from "../controls.js";
 import { absolute, capital, now, plural } from "../format.js";
 import { href } from "../route.js";
-import { Empty, Heading, Name, State, Time, loaded } from "../ui.js";
+import { Command, Empty, Heading, Name, State, Time, loaded } from "../ui.js";
 
 const DAY_MS = 86400000;
 const TIMES_MAX = 100;
@@ -45,14 +45,17 @@ function Ticks({ name, next_at_ms }) {
 
 function Schedule(one) {
   const [last] = one.runs;
+  const filter = one.version ? { label: `function=${one.name}` } : { schedule: one.name };
+  const start = html`<${Command} text="tiflow job start ${one.name}" />`;
   const button = (verb) =>
     html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one.name)} />`;
   return html`<li>
     <div>
-      <${Name} href=${href("jobs", "", { schedule: one.name })} text=${one.name} />
-      <p class="muted"><code>${one.cron}</code> · ${one.timezone}</p>
+      <${Name} href=${href("jobs", "", filter)} text=${one.name} />
+      <p class="muted">${one.cron ? html`<code>${one.cron}</code> · ${one.timezone}` : "On request"}</p>
+      ${one.version && html`<p class="muted">Version <code>${one.version}</code></p>`}
     </div>
-    <${Ticks} key="${one.cron}${one.timezone}" ...${one} />
+    ${one.cron ? html`<${Ticks} key="${one.cron}${one.timezone}" ...${one} />` : html`<div>${start}</div>`}
     <div>
       <p class="muted">Next run</p>
       ${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}
@@ -61,7 +64,7 @@ function Schedule(one) {
       <p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
       ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}
     </div>
-    <div class="actions">${button("trigger")}${button(one.paused ? "resume" : "pause")}</div>
+    <div class="actions">${button("trigger")}${one.paused ? button("resume") : one.cron && button("pause")}</div>
     ${one.note && !one.note.startsWith("started") && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
   </li>`;
 }

@@ -1,0 +1,76 @@
+"""The routes for durable jobs."""
+
+from contextlib import suppress
+from random import SystemRandom
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from tiflow.clock import SystemClock
+from tiflow.errors import AlreadyExists, InvalidArgument
+from tiflow.ids import new_id
+from tiflow.rpc import api
+from tiflow.spec.model import INLINE_BYTES_MAX
+from tiflow.spec.python.encoding import encode_plain
+from tiflow.spec.step_views import StepInfo, job_steps
+from tiflow.spec.steps import NAME_CHARS_MAX
+from tiflow.web.engine import Job
+from tiflow.web.jobs import submitted
+from tiflow.web.route import Call, Empty, Page, Parameters
+
+
+class Start(Parameters, frozen=True):
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    id: Annotated[str, Meta(description="of the new job; default: a generated one")] = ""
+
+
+class Signal(Parameters, frozen=True):
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+    value: Any = None
+
+
+class StepQuery(Page, frozen=True):
+    start: Annotated[api.Count, Meta(description="the first step")] = 1
+
+
+class Steps(Struct, frozen=True):
+    """`signals` counts by name those that the job has not taken yet."""
+
+    steps: tuple[StepInfo, ...]
+    next_page_token: str
+    total: int
+    signals: dict[str, int]
+
+
+async def start_job(call: Call) -> Job:
+    body, token, now_ms = call.body, call.token(), SystemClock().now_ms()
+    items = (_encode("args and kwargs", [{"args": body.args, "kwargs": body.kwargs}]),)
+
+    async def start(id: str) -> Job:
+        return submitted(await call.ask(api.StartJob(call.path["name"], id, items, token, now_ms)))
+
+    while not (body.id or call.key):
+        with suppress(AlreadyExists):  # see `new_id`
+            return await start(new_id(SystemRandom(), now_ms))
+    return await start(body.id or f"k-{token[:20]}")
+
+
+async def send_signal(call: Call) -> Empty:
+    await call.ask(api.SendSignal(call.path["id"], call.body.name, _encode("value", call.body.value), call.token()))
+    return Empty()
+
+
+def _encode(key: str, value: Any) -> bytes:
+    if (data := encode_plain(value)) is None:
+        raise InvalidArgument(f"{key}: a number is too large, or the nesting too deep; send it as a string")
+    if len(data) > INLINE_BYTES_MAX:
+        raise InvalidArgument(f"{key}: must have at most {INLINE_BYTES_MAX} bytes, got {len(data)}; send a URL")
+    return data
+
+
+async def list_steps(call: Call) -> Steps:
+    start = call.position(api.Count, call.query.start)
+    page = await call.ask(api.ListSteps(call.path["id"], start=start, limit=call.query.size))
+    shown = await call.master.compute(lambda: job_steps(page), call.by)
+    return Steps(shown.steps, call.page_token(page.next) if page.next else "", page.total, page.signals)
