@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypedDict
 
 from tests.cluster.harness import Cluster, eventually
 from tiflow.cli.config import ContextInfo
-from tiflow.cli.job.records import JobDescription, LogRecord, SubmittedJob
+from tiflow.cli.job.records import JobDescription, LogRecord, SentSignal, SubmittedJob
 from tiflow.cli.schedule import StartedRun
 from tiflow.cli.several import Deleted
 from tiflow.cli.top.state import Snapshot
@@ -16,7 +16,7 @@ from tiflow.errors import TiflowError
 from tiflow.security.audit import AuditCheck, AuditLine
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo
-from tiflow.spec import attempts, diagnosis, overview, views
+from tiflow.spec import attempts, diagnosis, overview, step_views, views
 from tiflow.spec.events import ClusterEvent
 
 FILES = {
@@ -24,6 +24,7 @@ FILES = {
     "bad.toml": 'argv = ["sh", "-c", "echo no >&2; exit 3"]\nattempts = 1',
     "stuck.toml": 'argv = ["true"]\nselectors = ["nowhere"]',
     "long.toml": 'type = "fake"\n[config]\nworker-count = 1',
+    "asking.py": "import tiflow\n@tiflow.job\ndef ask(name): return tiflow.wait_for_signal(name)",
 }
 
 
@@ -71,6 +72,10 @@ LINES = (
     Line("job checkpoints long", list[views.CheckpointInfo]),
     Line("job update long long.toml", views.JobChange),
     Line("job restart long", _Job),
+    Line("deploy asking.py", list[views.Deployment]),
+    Line("job start ask answer --id asked", SubmittedJob),
+    Line("job signal asked answer 42", SentSignal),
+    Line("job steps asked", step_views.JobSteps),
     Line("status", overview.ClusterOverview),
     Line("top --once", Snapshot),
     Line("events --tail 20", list[ClusterEvent]),

@@ -41,11 +41,14 @@ REMOTE = [line.text for line in LINES if line.stdin is None and not getattr(COMM
 
 
 @pytest.fixture
-def run(capfd: pytest.CaptureFixture[str]):
+def run(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
     def run(*args: str) -> tuple[int, str, str]:
         return main(args), *capfd.readouterr()
 
-    return run
+    monkeypatch.setattr(sys, "path", sys.path.copy())  # `deploy` changes these
+    monkeypatch.setattr(sys, "dont_write_bytecode", sys.dont_write_bytecode)
+    yield run
+    sys.modules.pop("asking", None)
 
 
 def test_each_command_has_a_line():
@@ -87,6 +90,7 @@ def test_without_a_master_each_command_says_so(text: str, run, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     for name in ("job", "bad", "stuck", "long"):
         (tmp_path / f"{name}.toml").write_text('argv = ["true"]')
+    (tmp_path / "asking.py").write_text(commands.FILES["asking.py"])
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
     code, out, err = run(*text.format(token="a" * 12).split(), "--master-addrs", address)

@@ -13,6 +13,7 @@ from subprocess import PIPE, check_output
 import pytest
 from playwright.sync_api import Browser, expect
 
+import tiflow
 from tests.bench.scale.__main__ import simulated
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.test_rest import WAITS, Http
@@ -377,6 +378,24 @@ def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cl
             page.goto(url, wait_until="commit")
             expect(page.locator("h1")).to_contain_text("opened")
             assert page.url == printed.strip()
+
+
+def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
+    @tiflow.job
+    def approval() -> object:
+        return tiflow.task(str)(tiflow.wait_for_signal("<b>approved", "3d"))
+
+    client = cluster.client()
+    job = client.start(client.deploy(approval).name)
+    person.opens(f"jobs/{job.id}", "Waits for step 1", "signal <b>approved*Waiting*Times out in")
+    person.finds_it_accessible()
+    person.chooses("Signal…")
+    person.page.get_by_label("Value").fill('{"by": "ada"}')
+    person.presses("Enter")
+
+    person.sees("Finished", """call str*Succeeded*{'by': 'ada'}""")
+    client.schedules.delete("approval")
+    job.delete()
 
 
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):

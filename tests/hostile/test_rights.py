@@ -31,11 +31,11 @@ PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
 }
 #: Written independently of the table, so that a slip in it fails. Each role also has the methods of those before it.
 ALLOWED = {
-    "viewer": "List(Jobs|Tasks|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
+    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
-    "|(Keep|Find|Read|Write)Blobs|RenewLeases",
+    "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
     "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
@@ -213,6 +213,25 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
     )
     for request in inputs:
         assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+
+
+def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(callers: Callers):
+    submitter, viewer = (callers.client(callers.token(role, "blue")) for role in ("submitter", "viewer"))
+
+    @tiflow.job
+    def private(word: str) -> None:
+        tiflow.task(len)(tiflow.wait_for_signal("word"))
+
+    submitter.deploy(private)
+    job = submitter.start("private", "hunter2")
+    job.signal("word", "hunter2")
+    job.result()
+
+    for request in (api.ListSteps(job.id), api.ListTasks(job.id)):
+        assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+    digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
+    assert list(map(bool, digests)) == [True, False]
+    assert [step.preview for step in viewer.steps(job.id).steps] == ["", "7"]
 
 
 def test_a_project_cannot_fill_the_masters(callers: Callers):

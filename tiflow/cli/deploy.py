@@ -92,17 +92,14 @@ def _import(file: str) -> ModuleType:
                 f"{file}: workers must import it, and {part!r} is not a module name; rename it, as in my_jobs.py"
             )
     sys.path.insert(0, str(root))
-    sys.dont_write_bytecode = True
+    sys.dont_write_bytecode = True  # it would hide an edit in the same second from the next deployment
     other = find_spec(parts[0])
     if parts[0] in sys.stdlib_module_names or not (other and Path(other.origin or "").is_relative_to(root)):
         raise InvalidArgument(f"{file}: Python has another module named {parts[0]}; rename this one")
-    running.is_importing = True  # a submission at the top level would be repeated by each worker
     try:
-        with redirect_stdout(sys.stderr):
+        with redirect_stdout(sys.stderr), running.importing():  # workers would repeat a submission at the top level
             return import_module(".".join(parts))
     except (Exception, SystemExit) as error:  # noqa: BLE001  the user's code may raise anything
         lines = [one.lineno for one in traceback.extract_tb(error.__traceback__) if Path(one.filename) == path]
         place = f"{file}:{lines[-1]}" if lines else file
         raise InvalidArgument(f"{place}: cannot be imported: {describe(error)}") from None
-    finally:
-        running.is_importing = False

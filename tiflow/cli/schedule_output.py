@@ -23,7 +23,7 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
                 one.timezone if one.cron else "-",
                 "paused" if one.paused else when(one.next_at_ms) if one.cron else "on request",
                 when(one.last_at_ms),
-                sum(run.ended_at_ms is None for run in one.runs),
+                sum(run.ended_at_ms is None for run in one.runs) if one.cron or one.runs else "-",
                 one.runs[0].state if one.runs else "-",
                 one.overlap,
                 one.missed,

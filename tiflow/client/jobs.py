@@ -187,7 +187,7 @@ class JobMethods(ClusterMethods):
         """Run the failed and canceled tasks of an ended job again.
 
         Tasks that succeeded keep their results. Skipped groups run if their dependencies now succeed. The timeouts of
-        the job and its counts of failures and retries start over. A durable job continues at the step that has failed.
+        the job and its counts of failures and retries start over. A durable job continues at its failed step.
 
         Args:
             id: The job id.
@@ -605,7 +605,7 @@ class JobMethods(ClusterMethods):
         for step in self._masters.call(api.ListSteps(id, job.uid, only_end=True)).steps:
             if step.outcome and (job.state == "Finished" or (job.state == "Failed" and step.outcome.error)):
                 data: Any = step.outcome.data
-                return calls.value_of(data if isinstance(data, bytes) else self._blobs.read(job.project, data))
+                return calls.value_of(data if isinstance(data, bytes) else bytes(self._blobs.read(job.project, data)))
         raise TaskFailed(job.error or "canceled", id, MASTER_GROUP, 0)
 
     def _cursors(self, id: str, uid: int) -> dict[str, int]:

@@ -38,6 +38,7 @@ async def list_tasks(
 def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
     groups = state.groups_of(job)
     reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
+    reasons |= {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
     group = request.group or (groups[0].name if len(groups) == 1 else "")
     if unknown := set(request.states) - set(TaskState):
         raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {', '.join(TaskState)}")

@@ -15,7 +15,8 @@ class Problem(Struct, frozen=True):
     #: degraded (too few copies) or lost (none)
     state: str
     reason: str  #: details
-    at_ms: Millis | None = None  #: end of a failed job or gone executor; submission of another job; time of the run
+    #: end of a failed job or gone executor; submission or newest step of another job; time of the run
+    at_ms: Millis | None = None
 
 
 class Throughput(Struct, frozen=True):

@@ -74,7 +74,7 @@ def _value(text: str) -> Any:
     except (DecodeError, RecursionError) as error:
         if text.startswith(("{", "[", '"')):  # most likely a mistake, such as quotes that the shell has removed
             raise InvalidArgument(
-                f"{text:.80}: is not valid JSON ({error}); quote it for the shell, as in '{{\"a\": 1}}' or '\"[text\"'"
+                f"{text:.80}: is not valid JSON ({error}); quote it for the shell, as in '{{\"a\": 1}}'"
             ) from None
         return text
 
@@ -86,7 +86,8 @@ def _value(text: str) -> Any:
 def signal(job_id: str, name: str, value: str) -> None:
     """Send a signal to a durable job.
 
-    The job gets VALUE from tiflow.wait_for_signal(NAME), now or later. VALUE is JSON, or else a string. Default: null.
+    The job gets VALUE from tiflow.wait_for_signal(NAME), now or later. VALUE is JSON, or else a string.
+    Default: null.
 
     \b
     Example: tiflow job signal order-42 approved '{"by": "ada"}'

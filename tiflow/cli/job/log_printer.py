@@ -55,18 +55,20 @@ class LogPrinter:
     def print_attempts(self, client: "Client", info: "JobInfo", follow: bool) -> int:
         """Print all attempts of a durable job in the order of their placement. Return the exit code."""
         printed: set[tuple[Task, int]] = set()
-        for job in client.watch(info.id) if follow else [info]:
-            story = client.story(job.id)
+        while True:
+            story, newer = client.story(info.id), client.get(info.id)  # in this order, no group is too new
             attempts = [one for one in _attempts(story) if one not in printed]
-            groups = {group.name for group in client.get(job.id).groups}  # `job` may be older than the story
+            groups = {group.name for group in newer.groups}
             if not printed and (story.omitted or any(task.group not in groups for task, _ in attempts)):
-                note("the job no longer lists some of its oldest steps, so their output is missing")
+                note("the job no longer lists the tasks of some early steps, so their output is missing")
             printed.update(attempts)
             for task, attempt in attempts:
                 self._names_tasks = task.group != MASTER_GROUP
                 for part in self._parts(task, attempt, follow) if task.group in groups else ():
                     self._print(task, part)
-        return self._exit_code()
+            if info.ended or not follow:
+                return self._exit_code()
+            info = next(one for one in client.watch(info.id) if one.ended or one.revision != info.revision)
 
     def follow_tasks(self, client: "Client", info: "JobInfo", group: str, states: Collection[str]) -> int:
         """Print each attempt when it starts, until the job has ended. Return the exit code."""

@@ -91,7 +91,7 @@ def story(job_id: str, task: Task | None) -> None:
             one.revision,
             f"{one.group}/{one.start}" + (f"-{one.stop - 1}" if one.stop - one.start > 1 else ""),
             one.attempt,
-            one.kind + (", retried" if one.again else ""),
+            one.kind + ((", runs again" if one.kind == "released" else ", retried") if one.again else ""),
             one.executor or "-",
             one.reason or "-",
         )

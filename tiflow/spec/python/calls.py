@@ -309,7 +309,7 @@ def _masked_failure(error: BaseException, mask: Callable[[str], str]) -> Outcome
 
 def _user_traceback(error: BaseException) -> Any:
     """Return the traceback without the leading frames of tiflow, and without those between a job and its steps."""
-    kept, trace = [], error.__traceback__
+    kept, trace = list[TracebackType](), error.__traceback__
     while trace:
         if not str(trace.tb_frame.f_globals.get("__name__")).startswith(_STEP_FRAMES if kept else _OWN_FRAMES):
             kept.append(trace)

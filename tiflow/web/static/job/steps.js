@@ -15,14 +15,18 @@ const useSteps = (job, query) =>
 /** A call links to its output, and a job to its page. */
 function What({ job, step: { kind, name, child, group, index, attempt } }) {
   const hasLog = job.groups.some((one) => one.name === group);
-  const link = child ? href("jobs", child) : hasLog && href("jobs", job.id, { tab: "logs", group, task: index, attempt });
+  const link = child
+    ? href("jobs", child)
+    : hasLog && href("jobs", job.id, { tab: "logs", group, task: index, attempt });
   return html`<span class="muted">${kind}</span> ${link ? html`<a href=${link}>${child || name}</a>` : name}`;
 }
 
 function Result({ kind, due_at_ms, error, preview, size_bytes }) {
   if (due_at_ms) return html`${kind === "signal" ? "Times out" : "Ends"} <${Time} ms=${due_at_ms} />`;
   if (error) return html`<code class="error">${error.slice(0, 300)}</code>`;
-  return preview ? html`<code>${preview}</code>` : size_bytes > 0 && html`<span class="muted">${bytes(size_bytes)}</span>`;
+  return preview
+    ? html`<code>${preview}</code>`
+    : size_bytes > 0 && html`<span class="muted">${bytes(size_bytes)}</span>`;
 }
 
 // a step that was recorded together with its outcome has no duration
@@ -32,8 +36,8 @@ function StepTable({ job, page }) {
   const state = (step) =>
     html`<${State} of=${step.state}>${step.state === "timed-out" ? "Timed out" : undefined}<//>`;
   const columns = [
-    ["No.", "w1 number muted", (step) => step.number],
-    ["Step", "w5 wrap", (step) => html`<${What} job=${job} step=${step} />`],
+    ["No.", "w1 number muted wide", (step) => step.number],
+    ["Step", "wrap", (step) => html`<${What} job=${job} step=${step} />`],
     ["State", "w3 shape", state],
     ["Line", "w3 muted wide wrap", (step) => step.line],
     ["Began", "w2 number muted wide", (step) => html`<${Time} ms=${step.began_at_ms} />`],

@@ -43,6 +43,10 @@ function Ticks({ name, next_at_ms }) {
   </div>`;
 }
 
+const LastRun = ({ last }) =>
+  html`<p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
+    ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}`;
+
 function Schedule(one) {
   const [last] = one.runs;
   const filter = one.version ? { label: `function=${one.name}` } : { schedule: one.name };
@@ -61,8 +65,7 @@ function Schedule(one) {
       ${one.paused ? html`<${State} of="paused" />` : html`<${Time} ms=${one.next_at_ms} />`}
     </div>
     <div>
-      <p class="muted">Last run${last && html` <${Time} ms=${last.submitted_at_ms} />`}</p>
-      ${last ? html`<a href=${href("jobs", last.id)}><${State} of=${last.state} /></a>` : "None yet"}
+      ${last || one.cron ? html`<${LastRun} last=${last} />` : html`<a href=${href("jobs", "", filter)}>Its jobs</a>`}
     </div>
     <div class="actions">${button("trigger")}${one.paused ? button("resume") : one.cron && button("pause")}</div>
     ${one.note && !one.note.startsWith("started") && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
