@@ -383,7 +383,7 @@ def test_ui_opens_a_job_and_shows_the_token_only_on_request(browser: Browser, cl
 def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluster: Cluster):
     @tiflow.job
     def approval() -> object:
-        return tiflow.task(str)(tiflow.wait_for_signal("<b>approved", "3d"))
+        return tiflow.task(repr)(tiflow.wait_for_signal("<b>approved", "3d"))
 
     client = cluster.client()
     job = client.start(client.deploy(approval).name)
@@ -393,7 +393,7 @@ def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluste
     person.page.get_by_label("Value").fill('{"by": "ada"}')
     person.presses("Enter")
 
-    person.sees("Finished", """call str*Succeeded*{'by': 'ada'}""")
+    person.sees("Finished", """call repr*Succeeded*{'by': 'ada'}""")
     client.schedules.delete("approval")
     job.delete()
 

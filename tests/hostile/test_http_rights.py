@@ -44,7 +44,8 @@ ALLOWED = {
     "join": r"GET /api/v1/whoami",
     "executor": r"GET /api/v1/whoami",
 }
-CLONE = "POST /api/v1/jobs/{id}/clone"  #: the only route of a job that needs a body
+#: the routes of a job that need a body
+CLONE, SIGNAL = "POST /api/v1/jobs/{id}/clone", "POST /api/v1/jobs/{id}/signal"
 Proof = str | Tls
 
 
@@ -164,7 +165,8 @@ def test_no_route_reaches_or_shows_an_object_of_another_project(web: Web):
     statuses = web.walk(blue, [*rows, *stale, *web.matching("GET /metrics.*")], "hidden")
 
     assert len(rows) > 40
-    assert {row: status for row, status in statuses.items() if status != 403} == {CLONE: 400}
+    assert {row: status for row, status in statuses.items() if status != 403} == {CLONE: 400, SIGNAL: 400}
+    assert web.send(blue, SIGNAL.format(id="hidden"), {"name": "go"})[0] == 403
     assert web.send(blue, CLONE.format(id="hidden"), {"new_id": "copy"})[0] == 403
     assert web.send(blue, "PUT /api/v1/schedules/hidden", schedule)[0] == 403
     for query in ("", "?dry_run=true"):

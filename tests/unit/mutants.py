@@ -90,7 +90,7 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("pools.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
     ("pools.py", "spec_bytes - dropped_bytes)", "spec_bytes)"),
     ("schedules.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
-    ("state.py", "self._count_spec(known, -known.spec_bytes - known.added_bytes)", "pass"),
+    ("state.py", "self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes", "self.steps.remove(job.uid)"),
     ("state.py", " + job.added_bytes - old.spec_bytes - old.added_bytes", " - old.spec_bytes"),
     ("state.py", " - old.spec_bytes - old.added_bytes", " - job.spec_bytes - old.added_bytes"),
     # schedules

@@ -12,13 +12,14 @@ from tiflow.client import public
 ROOT = Path(__file__).parents[2]
 NAMES = """
     Alert AlreadyExists Attempt AuditCheck AuditLine BrokenPool CallOptions Client Cluster ClusterEvent ClusterInfo
-    ClusterOverview Dashboard Diagnosis ErrorGroup ExecutorInfo Explanation FailedPrecondition Finding FollowUpInfo
-    GroupProgress Handle HoldInfo Internal InvalidArgument JobChange JobErrors JobEvent JobHandle JobInfo JobList
-    JobOptions JobSpec JobStory Limits LogChunk MasterInfo MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown
-    PermissionDenied PlacedTask PlacementPolicy PoolExecutor PoolOptions Principal Problem ProjectInfo Rejected
-    ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo SecretInfo Task TaskAttempts TaskFailed TaskFile
-    TaskInfo TaskOptions TaskStep TaskStopped TiflowError Timeline TokenInfo Unauthenticated Unavailable Workers
-    __version__ as_completed cluster gather load_job put task wait workers
+    ClusterOverview CurrentStep Dashboard Deployment Diagnosis DurableOptions ErrorGroup ExecutorInfo Explanation
+    FailedPrecondition Finding FollowUpInfo GroupProgress Handle HoldInfo Internal InvalidArgument Job JobChange
+    JobErrors JobEvent JobHandle JobInfo JobList JobOptions JobSpec JobSteps JobStory Limits LogChunk MasterInfo
+    MemberInfo MemberReply MoveInfo NotFound OutcomeUnknown PermissionDenied PlacedTask PlacementPolicy PoolExecutor
+    PoolOptions Principal Problem ProjectInfo Rejected ResourceExhausted Result RetryPolicy RunInfo ScheduleInfo
+    SecretInfo StepInfo Task TaskAttempts TaskFailed TaskFile TaskInfo TaskOptions TaskStep TaskStopped TiflowError
+    Timeline TokenInfo Unauthenticated Unavailable Workers __version__ as_completed cluster current_step gather job
+    load_job put sleep task wait wait_for_signal workers
 """
 PUBLIC = {"tiflow", "tiflow.aio", "tiflow.framework", "tiflow.joblib", "tiflow.prefect", "tiflow.testing"}
 

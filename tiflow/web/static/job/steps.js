@@ -48,7 +48,7 @@ function StepTable({ job, page }) {
   const table = page.steps.length
     ? html`<${Table} label="Steps" columns=${columns} rows=${page.steps} id=${(step) => step.number} />`
     : html`<${Empty} title="No step is recorded">A call in the process of the job appears when it has ended.<//>`;
-  return html`${table}${signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`}`;
+  return [table, signals.length > 0 && html`<p class="muted">Signals not taken yet: ${signals.join(", ")}</p>`];
 }
 
 export function Steps({ job, query }) {
