@@ -3,8 +3,8 @@
     clean ──first batch──▶ busy ◀──next batch── idle ──job ended, or least recently used──▶ exiting
 
 Clean processes are forked in advance, so that the first task of a job starts faster. An idle process has imported the
-modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as one
-job here, because a process of their own would cost more than their steps.
+modules of its job and runs the job's next batch, in any slot. Durable jobs with the same code and project count as
+one job here, because a process of their own would cost more than their steps.
 """
 
 import asyncio
@@ -589,7 +589,7 @@ def _key(assignment: Assignment) -> Key:
     assert type(work) is Python or type(work) is Call
     spec = assignment.spec
     files = spec.files and (spec.files.start, [one for one in assignment.packs if not one.stop])
-    code = (assignment.project, work.modules, work.main) if type(work) is Python and work.durable else None
+    code = (assignment.project, work.code) if type(work) is Python and work.durable else None
     return (
         0 if code else assignment.job_uid,
         work.path,

@@ -3,14 +3,13 @@
 import hashlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
-
-from msgspec.structs import replace
 
 from tiflow import terminal
 from tiflow.client import submission
@@ -24,15 +23,18 @@ from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
 from tiflow.spec.model import INLINE_BYTES_MAX, MASTER_GROUP, Attachment, Blob, JobSpec, Python
-from tiflow.spec.python import calls, last_resort, modules, pickler, running, versions
+from tiflow.spec.python import calls, code, last_resort, pickler, running, versions
 from tiflow.spec.python.reducers import MAIN_NAMES
 
-MODULES_INLINE_BYTES_MAX = 4 << 10  #: each job has a copy of these in the memory of each master
+CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
+UPLOADS_KEPT = 32
 SOURCES_BYTES_MAX = 32 << 20
 ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 _sources: dict[str, tuple[object, str, bytes]] = {}  #: by name of a module: its spec, its file, and the content
-_uploaded: WeakKeyDictionary[Client, dict[str, tuple[bytes, Blob, Upload]]] = WeakKeyDictionary()  #: by project
+#: by project and code; least recently used first
+_uploaded: WeakKeyDictionary[Client, dict[tuple[str, bytes], tuple[Blob, Upload]]] = WeakKeyDictionary()
+_lock = threading.Lock()
 
 
 def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> JobHandle:
@@ -59,19 +61,20 @@ def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload)
     given = checked(job._job_options(), JobOptions)
     work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
-    packed = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
-    work = replace(work, durable=True, modules=packed, python=versions.PYTHON, cloudpickle=calls.CLOUDPICKLE)
-    if len(packed) > MODULES_INLINE_BYTES_MAX:
-        work = _with_blob(client, work, packed, upload)
-        attachments += (Attachment(work.modules),)  # type: ignore[arg-type]
+    modules = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
+    version = hashlib.sha256(modules + work.pickled)
+    whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
+    if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
+        whole = _blob_of(client, whole, upload)
+        attachments += (Attachment(whole),)
+    work = Python(work.function, work.path, b"", b"", versions.PYTHON, calls.CLOUDPICKLE, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
     if has_files:  # now, because the version is derived from them
         from tiflow.client.sent_files import ship_files
 
         group = ship_files(group, upload)
-    files = "".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file"))
-    version = hashlib.sha256(packed + work.pickled + files.encode()).hexdigest()[:8]
-    labels = {"function": specs.name_of(job._function), "version": version}
+        version.update("".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file")).encode())
+    labels = {"function": specs.name_of(job._function), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
         job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
@@ -88,18 +91,22 @@ def _dump_main(*key: object) -> bytes:
     return pickler.dump_main()
 
 
-def _with_blob(client: Client, work: Python, packed: bytes, upload: Upload) -> Python:
-    """The client keeps the newest modules in the cluster, so that further jobs need no upload."""
+def _blob_of(client: Client, data: bytes, upload: Upload) -> Blob:
+    """The client keeps its newest code in the cluster, so that further jobs need no upload."""
     if upload.dry_run:
-        return replace(work, modules=upload.add(packed))
-    known = _uploaded.setdefault(client, {}).get(upload.project)
-    if known is None or known[0] != packed or any(map(upload.blobs.confirm, known[2].leases)):
-        own = upload.another()
-        blob = own.add(packed, name="the modules of the job")
-        own.flush()
-        known = _uploaded[client][upload.project] = packed, blob, own
-    upload.used.append(known[2])
-    return replace(work, modules=known[1])
+        return upload.add(data)
+    with _lock:
+        kept = _uploaded.setdefault(client, {})
+        known = kept.pop((upload.project, data), None)
+        if known is None or any(map(upload.blobs.confirm, known[1].leases)):
+            own = upload.another()
+            known = own.add(data, name="the code of the job"), own
+            own.flush()
+        kept[upload.project, data] = known
+        if len(kept) > UPLOADS_KEPT:
+            del kept[next(iter(kept))]
+    upload.used.append(known[1])
+    return known[0]
 
 
 @lru_cache(maxsize=16)
@@ -116,7 +123,7 @@ def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
         if isinstance(file, str) and file.endswith(".py") and file.startswith(starts):
             if name not in _sources or _sources[name][0] is not spec:
                 try:
-                    _sources[name] = spec, file, modules.source_of(file, spec)
+                    _sources[name] = spec, file, code.source_of(file, spec)
                 except OSError:  # it was deleted; only a job that imports it fails
                     continue
             found[name] = _sources[name][1:]
@@ -125,7 +132,7 @@ def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
             f"the modules of this program have {terminal.size(size)}, and a job can have "
             f"{terminal.size(SOURCES_BYTES_MAX)} of them; give it working_dir or env instead"
         )
-    return modules.pack(found)
+    return code.pack(found)
 
 
 @cache
