@@ -163,7 +163,8 @@ def _check_work(group: GroupSpec, at: str) -> None:
             if not name or "=" in name:
                 raise InvalidField(f"{at}env", "is not a valid name of an environment variable", name)
     elif isinstance(work, Python):
-        if not work.pickled and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
+        by_name = not (work.pickled or work.durable)  # a durable one may be pickled in its `code`
+        if by_name and (len(work.function) > FUNCTION_CHARS_MAX or not _is_function(work.function)):
             raise InvalidField(
                 f"{at}function", 'must be MODULE:FUNCTION, for example "wordcount:count_words"', work.function
             )
