@@ -10,6 +10,7 @@ import pytest
 import tiflow
 from tests.cluster.harness import Cluster, eventually
 from tests.cluster.test_rest import Http
+from tiflow.client.durable.submission import submit
 from tiflow.spec.model import INLINE_BYTES_MAX, Command, GroupSpec, JobSpec
 
 VERSIONED = """
@@ -117,8 +118,9 @@ def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
     assert (schedule.paused, schedule.cron, schedule.keep) == (True, "", 10)
     assert client.schedules.resume("tick").next_at_ms is None
     assert client.schedules.update("tick", cron="@daily").next_at_ms
-    for size in (INLINE_BYTES_MAX - 25, 200_000):  # the first one has a pickle just below the limit
-        assert client.start("tick", "x" * size).result() == "x" * size
+    assert client.start("tick", large := "x" * 200_000).result() == large
+    edge = "x" * (INLINE_BYTES_MAX - 25)  # its pickle fits into a spec, but not together with the keys of the item
+    assert submit(client, tick.options(), (edge,), {}).result() == edge
 
 
 @pytest.mark.parametrize(
