@@ -29,6 +29,7 @@ from tiflow.spec.python.reducers import MAIN_NAMES
 CODE_INLINE_BYTES_MAX = 3 << 10  #: each job has a copy of it in the memory of each master
 UPLOADS_KEPT = 32
 SOURCES_BYTES_MAX = 32 << 20
+ITEM_BYTES_MAX = INLINE_BYTES_MAX - 100  #: of pickled arguments; with its keys, the item must stay in the spec
 
 _sources: dict[str, tuple[object, str, bytes]] = {}  #: by name of a module: its spec, its file, and the content
 #: by project and code; least recently used first
@@ -47,7 +48,7 @@ def submit(client: Client, job: Job[..., Any], args: tuple[Any, ...], kwargs: Ma
 def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Upload) -> Arguments:
     """Raises InvalidArgument, and the errors of `upload`."""
     try:
-        return job_arguments(args, kwargs, lambda data: data if len(data) <= INLINE_BYTES_MAX else upload.add(data))
+        return job_arguments(args, kwargs, lambda data: data if len(data) <= ITEM_BYTES_MAX else upload.add(data))
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything
@@ -55,20 +56,25 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
 
 
 def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload) -> JobSpec:
-    """Return a job that is not shipped yet. Raises InvalidArgument, and the errors of `upload`."""
+    """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
     given = checked(job._job_options(), JobOptions)
     work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
     modules = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
-    version = hashlib.sha256(modules + work.pickled).hexdigest()[:8]
+    version = hashlib.sha256(modules + work.pickled)
     whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
     if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
         whole = _blob_of(client, whole, upload)
         attachments += (Attachment(whole),)
     work = Python(work.function, work.path, b"", b"", versions.PYTHON, calls.CLOUDPICKLE, durable=True, code=whole)
     group = group_spec(MASTER_GROUP, work, given, directory=submission.current_directory(), attachments=attachments)
-    labels = {"function": specs.name_of(job._function)} | ({} if has_files else {"version": version})
+    if has_files:  # now, because the version is derived from them
+        from tiflow.client.sent_files import ship_files
+
+        group = ship_files(group, upload)
+        version.update("".join(one.blob.sha256 for one in group.attachments if one.role in ("pack", "file")).encode())
+    labels = {"function": specs.name_of(job._function), "version": version.hexdigest()[:8]}
     given["labels"] = labels | dict(given.get("labels", {}))
     return in_project(
         job_spec((specs.with_items(group, MASTER_GROUP, [item]),), given, open=True), upload.project, ""
@@ -87,6 +93,8 @@ def _dump_main(*key: object) -> bytes:
 
 def _blob_of(client: Client, data: bytes, upload: Upload) -> Blob:
     """The client keeps its newest code in the cluster, so that further jobs need no upload."""
+    if upload.dry_run:
+        return upload.add(data)
     with _lock:
         kept = _uploaded.setdefault(client, {})
         known = kept.pop((upload.project, data), None)
