@@ -112,8 +112,13 @@ class StepRequests:
             request.outcome,
             group and replace(group, retry=group.retry.with_defaults(self.retry)),
             request.has_failed,
-            child and self.with_retry_policy(child),
+            child and self._completed(child, state.jobs[placement.job_id].spec),
         )
+
+    def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
+        """A child has the code of its parent."""
+        version = {key: value for key, value in parent.labels.items() if key == "version"}
+        return self.with_retry_policy(replace(child, labels=version | child.labels))
 
     async def _linger(self, placement: Placement, request: StepRequest) -> bool:
         """Wait for the end of a step for a while, and then suspend the job. Return whether it goes on."""

@@ -40,6 +40,7 @@ def with_items(group: GroupSpec, name: str, items: Sequence[Arguments]) -> Group
 def child(master: GroupSpec, function: Callable[..., Any], options: Mapping[str, Any], item: Arguments) -> JobSpec:
     """`options`: `JobOptions`, with an id. Raises as `group_of_steps`."""
     given = checked(options, JobOptions)
+    given["labels"] = {"function": name_of(function), **given.get("labels", {})}  # the leader adds the version
     return job_spec((with_items(_group(master, function, given), MASTER_GROUP, [item]),), given, open=True)
 
 
