@@ -1,8 +1,11 @@
 """`on-failure` and `on-success` on a cluster of real processes, with a real HTTP receiver."""
 
 import json
+import socket
 import threading
+import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -11,6 +14,8 @@ import pytest
 
 import tiflow
 from tests.cluster.harness import REPOSITORY, Cluster, eventually
+from tiflow.client.options import job_spec
+from tiflow.exec import webhook
 
 
 class Receiver(ThreadingHTTPServer):
@@ -54,6 +59,8 @@ def test_the_failure_of_a_scheduled_run_is_delivered_after_all_masters_were_kill
     file = str(REPOSITORY / "examples" / "nightly.toml")
     create = ("schedule", "create", "nightly", "--cron", "30 2 * * *", "--paused", "--file", file)
     cluster.cli(*create, "--on-failure", receiver.url, check=True)
+    cluster.cli("schedule", "update", "nightly", "--file", file, "--on-failure", "", check=True)  # a file without one
+    assert client.schedules.get("nightly").on_failure == "URL"
 
     run = client.schedules.trigger("nightly")
     eventually(lambda: (found := run.info().follow_up) and "HTTP status 302" in found.reason)
@@ -132,3 +139,20 @@ def test_secrets_commands_and_jobs_follow_a_job(
     eventually(lambda: (found := stuck.info().follow_up) and found.state == "Finished")
     event = json.loads((tmp_path / "event.json").read_text())
     assert (event["state"], event["started_at_ms"], "queue-timeout" in event["error"]) == ("Failed", None, True)
+
+
+@pytest.mark.parametrize("answer", [b"POST /T0PSECRET\r\n", b"HTTP/1.1 302 x\r\nLocation: http://[T0PSECRET\r\n\r\n"])
+def test_an_odd_answer_is_not_repeated_in_the_error(answer: bytes, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TIFLOW_EVENT", json.dumps({"text": "", "delivery_id": "d"}))
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as threads:
+        posted = threads.submit(webhook.post, f"http://127.0.0.1:{server.getsockname()[1]}/T0PSECRET")
+        with server.accept()[0] as connection:
+            connection.sendall(answer)
+            error = posted.exception()
+
+    assert isinstance(error, webhook.NotDelivered)
+    assert "T0PSECRET" not in "".join(traceback.format_exception(error))
+
+
+def test_a_notification_does_not_pass_other_jobs():
+    assert job_spec((), {"priority": 20, "on_failure": "http://127.0.0.1/"}).on_failure.priority == 20

@@ -40,7 +40,8 @@ def print_schedules(schedules: Iterable["ScheduleInfo"]) -> None:
 def print_settings(info: "ScheduleInfo", *more: tuple[str, str]) -> None:
     settings = ("overlap", info.overlap), ("missed", info.missed), ("keep", info.keep)
     cron = f"{info.cron} ({info.timezone})" if info.cron else ""
-    print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *more])
+    alarms = ("on-failure", info.on_failure), ("on-success", info.on_success)
+    print_fields([("name", info.name), ("version", info.version), ("cron", cron), *settings, *alarms, *more])
 
 
 def print_schedule(info: "ScheduleInfo") -> None:

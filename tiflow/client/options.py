@@ -69,7 +69,7 @@ class CommonOptions(TypedDict, total=False):
     #: what happens when the job has failed: a URL that gets a POST with JSON, ``"secret:PROJECT/NAME"`` for a secret
     #: with such a URL, a command such as ``["./alarm.sh"]``, or another job, as a `JobSpec` or the name of a job file
     on_failure: FollowUp
-    on_success: FollowUp  #: the same for a job that has finished
+    on_success: FollowUp  #: the same for a job that has finished; not for pools
 
 
 class JobOptions(CommonOptions, total=False):
@@ -122,6 +122,11 @@ def checked(options: Mapping[str, Any], known: type) -> dict[str, Any]:
         if name == "outputs" and known is PoolOptions:
             raise TypeError(
                 "unexpected keyword argument 'outputs': a pool keeps no files; return them, or use run_python"
+            )
+        if name == "on_success" and known is PoolOptions and value is not None:
+            raise TypeError(
+                "unexpected keyword argument 'on_success': a pool also finishes if its calls or its program raise "
+                "exceptions; use @tiflow.job"
             )
         check_name(name, hints)
         if value is not None and name not in _CHECKED_LATER:
@@ -261,19 +266,19 @@ def job_spec(groups: tuple[GroupSpec, ...], options: Mapping[str, Any], **fields
         job_timeout_ms=milliseconds(options, "job_timeout_s", 0),
         queue_timeout_ms=milliseconds(options, "queue_timeout_s", 0),
         on_lost_result=options.get("on_lost_result", "rerun"),
-        on_failure=_follow_up("on_failure", options.get("on_failure")),
-        on_success=_follow_up("on_success", options.get("on_success")),
+        on_failure=_follow_up("on_failure", options.get("on_failure"), options.get("priority", 50)),
+        on_success=_follow_up("on_success", options.get("on_success"), options.get("priority", 50)),
         **fields,
     )
 
 
 def with_follow_ups(spec: JobSpec, **options: FollowUp | None) -> JobSpec:
     """Return the job with those of `on_failure` and `on_success` that are not None. Raises InvalidArgument."""
-    given = {name: _follow_up(name, value) for name, value in options.items() if value is not None}
+    given = {name: _follow_up(name, value, spec.priority) for name, value in options.items() if value is not None}
     return msgspec.structs.replace(spec, **given) if given else spec
 
 
-def _follow_up(name: str, value: Any) -> JobSpec | None:
+def _follow_up(name: str, value: Any, priority: int) -> JobSpec | None:
     if value is None or isinstance(value, JobSpec):
         return value
     from tiflow.spec.job_file import parse_follow_up  # only now: most jobs do not need it
@@ -284,7 +289,7 @@ def _follow_up(name: str, value: Any) -> JobSpec | None:
         value = dict(value)
     elif not isinstance(value := _text(value), str):
         raise InvalidArgument(f"{name} = {value!r:.80}: must be a URL, a command as a list, or a job")
-    return parse_follow_up(value, name, Path.cwd())
+    return parse_follow_up(value, name, Path.cwd(), priority)
 
 
 def outputs(options: Mapping[str, Any], directory: str) -> dict[str, Any]:

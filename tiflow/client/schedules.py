@@ -138,7 +138,8 @@ class Schedules:
         """Change a schedule. The arguments are those of `create`; those that are None do not change.
 
         The schedule keeps its runs and its project, and stays paused if it is. Concurrent updates of different
-        settings all take effect. `on_failure` and `on_success` belong to the job, so they need `spec`.
+        settings all take effect. `on_failure` and `on_success` belong to the job, so they need `spec`; if that
+        has none, the schedule keeps its own.
 
         Raises:
             InvalidArgument: An argument is invalid, or `spec` names another project.

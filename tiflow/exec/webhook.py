@@ -7,6 +7,7 @@ import html
 import json
 import os
 from base64 import b64encode
+from http.client import HTTPException
 from urllib.error import HTTPError, URLError
 from urllib.parse import unquote, urlsplit
 from urllib.request import HTTPRedirectHandler, Request, build_opener
@@ -14,7 +15,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 from tiflow import __version__
 from tiflow.spec.notifications import EVENT_VARIABLE, URL_VARIABLE, is_url
 
-TIMEOUT_S = 30.0
+TIMEOUT_S = 10.0  #: it holds a slot meanwhile
 
 
 class NotDelivered(Exception):
@@ -24,8 +25,10 @@ class NotDelivered(Exception):
 class _NoRedirects(HTTPRedirectHandler):
     """urllib would follow them with a GET without the body, which looks like a delivery."""
 
-    def redirect_request(self, *_args: object, **_kwargs: object) -> None:
+    def http_error_302(self, *_args: object) -> None:
         return None
+
+    http_error_301 = http_error_303 = http_error_307 = http_error_308 = http_error_302  # type: ignore[assignment]
 
 
 def post(item: str | int) -> None:
@@ -38,6 +41,8 @@ def post(item: str | int) -> None:
     except HTTPError as error:
         error.close()
         raise NotDelivered(f"the receiver answered with HTTP status {error.code}") from None
+    except (HTTPException, ValueError) as error:
+        raise NotDelivered(f"the answer of the receiver is not HTTP ({type(error).__name__})") from None
     except OSError as error:
         reason = error.reason if isinstance(error, URLError) else error
         raise NotDelivered(f"the receiver cannot be reached: {reason}") from None

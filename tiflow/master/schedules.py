@@ -14,6 +14,7 @@ from tiflow.sched.schedules import first_unhandled, runs_of
 from tiflow.sched.state import State
 from tiflow.spec.cron import last_fire_ms, next_fire_ms, run_id, schedule_of
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
+from tiflow.spec.notifications import kind_of
 from tiflow.spec.views import RunInfo, ScheduleInfo
 
 MISSED_AFTER_MS = 60_000  #: a run that is late by more than this was missed; an election takes less time
@@ -73,6 +74,8 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
             for run in reversed(runs_of(state, schedule))
         ),
         times_ms=tuple(times_ms),
+        on_failure=kind_of(schedule.spec.on_failure),
+        on_success=kind_of(schedule.spec.on_success),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
         version=schedule.spec.labels.get("version", "") if schedule.spec.durable else "",
     )
@@ -91,6 +94,9 @@ def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
     spec = request.job or schedule.spec
     if spec.project == DEFAULT_PROJECT:
         spec = replace(spec, project=schedule.spec.project)
+    # an alarm that was given as an option must not vanish with the next version of the job file
+    old = schedule.spec
+    spec = replace(spec, on_failure=spec.on_failure or old.on_failure, on_success=spec.on_success or old.on_success)
     settings = {
         key: getattr(schedule if getattr(request, key) is None else request, key)
         for key in ("cron", "timezone", "overlap", "missed", "keep")

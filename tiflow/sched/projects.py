@@ -43,9 +43,9 @@ def check_quotas(state: State, spec: JobSpec) -> None:
     if name not in state.projects and name != DEFAULT_PROJECT:
         raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
     project, usage = state.project(name), state.usage_of(name)
-    if project.jobs_max and usage.jobs >= project.jobs_max:
+    if project.jobs_max and (jobs := usage.jobs - usage.follow_ups) >= project.jobs_max:
         raise ResourceExhausted(
-            f"project {name}: {usage.jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or "
+            f"project {name}: {jobs} jobs have not ended, and its quota is {project.jobs_max} jobs; wait, or "
             f"raise it with `tiflow project set {name} --jobs N`"
         )
     # follow-ups are not checked when they start

@@ -139,7 +139,7 @@ class State(Tables):
         old = self.jobs.pop(job.id, None)  # moves it to the end
         self.jobs[job.id] = job
         self.job_ids[job.uid] = job.id
-        self._change_usage(job.spec.project, jobs=_is_active(job) - _is_active(old))
+        self._count_job(job, _is_active(job) - _is_active(old))
         if old is None:
             self._add_spec(job)
         else:
@@ -371,6 +371,11 @@ class State(Tables):
         if waiting or running:
             self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)
 
+    def _count_job(self, job: Job, change: int) -> None:
+        if change and job.spec.groups and job.spec.groups[0].cause:
+            self.usage.setdefault(job.spec.project, Usage()).follow_ups += change
+        self._change_usage(job.spec.project, jobs=change)
+
     def _change_usage(self, project: str, *, jobs: int = 0, waiting: int = 0, running: int = 0) -> None:
         if not (jobs or waiting or running):
             return
@@ -488,7 +493,7 @@ class State(Tables):
         self.closing = {job.uid: None for job in self.jobs.values() if job.closed and job.uid in self.of_job}
         for job in in_order:
             self._index_state(job)
-            self._change_usage(job.spec.project, jobs=_is_active(job))
+            self._count_job(job, _is_active(job))
             self._add_spec(job)
             if job.spec.durable:
                 self._count_spec(job, self.steps.of(job.uid).size_bytes)

@@ -58,6 +58,7 @@ class Usage(Struct):
     jobs: int = 0  #: jobs that have not ended
     waiting: int = 0  #: waiting tasks
     running: int = 0  #: running tasks that are not blocked
+    follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
 
 
 class Tables:

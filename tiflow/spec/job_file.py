@@ -228,6 +228,10 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
     """Convert the content of a job file, whose name in errors is `path`. With `directory` None it comes from another
     machine: its paths must be absolute, and nothing on this machine is read. `depth`: number of jobs that it
     follows. Raises InvalidArgument."""
+    groups_given = tree.get("group")
+    for key in ("on-failure", "on-success") if isinstance(groups_given, list) else ():
+        if any(isinstance(group, dict) and key in group for group in groups_given or ()):
+            raise InvalidArgument(f"{path}: {key}: belongs to the job; move it above the first [[group]]")
     _check_all_keys(tree, path)
     decoder(JobFile)  # for threads
     try:
@@ -264,19 +268,22 @@ def parse_job(tree: dict[str, Any], path: str, directory: Path | None, id: str =
         project=file.project,
         on_lost_result=file.on_lost_result,
         open=isinstance(groups[0].work, Framework),
-        on_failure=parse_follow_up(file.on_failure, f"{path}: on-failure", directory, depth + 1),
-        on_success=parse_follow_up(file.on_success, f"{path}: on-success", directory, depth + 1),
+        on_failure=parse_follow_up(file.on_failure, f"{path}: on-failure", directory, file.priority, depth + 1),
+        on_success=parse_follow_up(file.on_success, f"{path}: on-success", directory, file.priority, depth + 1),
     )
 
 
-def parse_follow_up(value: Any, key: str, directory: Path | None, depth: int = 1) -> JobSpec | None:
-    """Convert the value of `on-failure` or `on-success`, whose name in errors is `key`. Raises InvalidArgument."""
+def parse_follow_up(value: Any, key: str, directory: Path | None, priority: int, depth: int = 1) -> JobSpec | None:
+    """Convert the value of `on-failure` or `on-success`, whose name in errors is `key`. Raises InvalidArgument.
+
+    `priority`, that of the first job, is the default. With a higher one, a receiver that hangs could take all slots.
+    """
     if value is None or value == "":
         return None
     if depth > DEPTH_MAX:
         raise InvalidArgument(f"{key}: {TOO_DEEP}")
     if not is_job_file(value):
-        return parse_job(as_job_file(value, key), key, directory, depth=depth)
+        return parse_job({"priority": priority} | as_job_file(value, key), key, directory, depth=depth)
     if directory is None:
         raise InvalidArgument(f"{key} = {show(value)}: needs a client that reads the file; send its keys as a table")
     path = directory / value

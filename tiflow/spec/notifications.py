@@ -7,14 +7,13 @@ from urllib.parse import urlsplit
 from msgspec.structs import asdict
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import URL_CHARS_MAX, Cause
+from tiflow.spec.model import URL_CHARS_MAX, Cause, Command, JobSpec
 
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
 WEBHOOK = "tiflow.exec.webhook:post"  #: stored specs have this name, so it must not change
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
-#: the high priority lets an alarm pass the tasks that wait
-_COMMAND = {"priority": 100, "attempts": 10, "backoff": "1s", "backoff-multiplier": 2, "backoff-max": "5m"}
-_URL = _COMMAND | {"name": "webhook", "attempts": 300, "timeout": "1m"}  #: about a day
+_COMMAND = {"attempts": 10, "backoff": "1s", "backoff-multiplier": 2, "backoff-max": "5m"}
+_URL = _COMMAND | {"name": "webhook", "attempts": 300, "timeout": "20s"}  #: about a day
 
 
 def is_job_file(value: Any) -> bool:
@@ -29,6 +28,8 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
         InvalidArgument: The URL is invalid, or the table has keys that conflict with it.
     """
     if not isinstance(value, str | dict):
+        if value and is_url(value[0]):
+            raise InvalidArgument(f"{key}: a list is a command; write the URL alone, without brackets")
         return _COMMAND | {"type": "command", "argv": value}
     table = {"url": value} if isinstance(value, str) else dict(value)
     if "url" not in table:
@@ -46,6 +47,14 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
             'such as "repair.toml"'
         )
     return _URL | table | {"function": WEBHOOK, "path": [], "items": [url]}  # viewers do not see items
+
+
+def kind_of(follow_up: JobSpec | None) -> str:
+    """Describe a follow-up in a word, which tells no secret."""
+    if follow_up is None:
+        return ""
+    work = follow_up.groups[0].work if len(follow_up.groups) == 1 else None
+    return "URL" if getattr(work, "function", "") == WEBHOOK else "command" if isinstance(work, Command) else "job"
 
 
 def is_url(url: Any) -> bool:

@@ -283,7 +283,8 @@ class ReferenceModel:
 
     def within_quotas(self, spec: JobSpec) -> bool:
         """Whether the quotas of the project allow the job."""
-        project, (jobs, _, _) = self.projects[spec.project], self.usage(spec.project)
+        project, specs = self.projects[spec.project], [job.job.spec for job in self.jobs.values() if job.alive]
+        jobs = sum(one.project == spec.project and not (one.groups and one.groups[0].cause) for one in specs)
         tasks = max(sum(group.count for group in one.groups) for one in all_specs(spec))
         return not (0 < project.jobs_max <= jobs) and self.can_queue(spec.project, tasks)
 

@@ -57,6 +57,8 @@ def test_a_failure_is_reported_although_the_quota_is_full_and_the_job_is_deleted
 
     assert causes(cluster) == [Cause("Failed", "j", "task g/0: boom", "", START_MS, START_MS, START_MS)]
     assert (follow_up.id, cluster.state.jobs[follow_up.id].spec.project) == (f"j.on-failure-{follow_up.uid}", "p")
+    cluster.apply(CancelJob("other"))
+    submit(cluster, id="next", project="p")  # the follow-up does not fill the quota
 
 
 def test_jobs_that_end_in_one_command_get_their_own_ids_and_uids_and_a_canceled_one_gets_none(cluster):
