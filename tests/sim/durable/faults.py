@@ -1,0 +1,142 @@
+"""What goes wrong in a world, and what users do to its jobs."""
+
+from msgspec.structs import replace
+
+from tests.sim.durable.process import Process
+from tests.sim.durable.programs import SIGNALS
+from tests.sim.durable.world import EXECUTORS, Session, World
+from tiflow.sched import commands as c
+from tiflow.sched.limits import ClusterLimits
+from tiflow.sched.model import Job
+from tiflow.sched.prune import archive_of
+from tiflow.sched.snapshot import decode_state, encode_state
+from tiflow.sched.step_retry import repeated_steps
+from tiflow.sched.unarchive import unarchive_commands
+from tiflow.spec.model import DEFAULT_PROJECT
+
+#: methods of `Faults`, and the highest probability of each per event
+RATES = {
+    "kill": 0.02,
+    "lose_executor": 0.005,
+    "reconnect": 0.02,
+    "change_leader": 0.01,
+    "repeat_request": 0.03,
+    "snapshot": 0.005,
+    "pause": 0.004,
+    "drain": 0.004,
+    "cancel": 0.004,
+    "retry": 0.06,
+    "archive": 0.03,
+    "limit": 0.004,
+    "signal": 0.02,
+    "pass_time": 0.04,
+}
+_LOW = {"step_groups_kept": 2, "pool_groups_max": 3, "job_steps_max": 12, "job_signals_max": 2, "jobs_max": 4}
+
+
+class Faults:
+    def __init__(self, world: World) -> None:
+        self._world, self._rng = world, world.rng
+        self._archive: dict[int, bytes] = {}  #: by job uid
+        self._signals: list[c.SendSignal] = []
+
+    def _job(self, *, has_ended: bool = False, is_root: bool = False) -> list[Job]:
+        """Return a random job, or none."""
+        jobs = [job for job in self._world.state.jobs.values() if bool(job.ended_at_ms) == has_ended]
+        jobs = [job for job in jobs if not (is_root and job.parent)]
+        return self._rng.sample(jobs, min(1, len(jobs)))
+
+    def kill(self, process: Process | None = None) -> None:
+        if self._world.processes:
+            (process or self._rng.choice(self._world.processes)).kill()
+
+    def lose_executor(self, process: Process | None = None) -> None:
+        """Its processes die, or go on for a while."""
+        world, name = self._world, process.placement.executor if process else self._rng.choice(EXECUTORS)
+        world.apply(c.ExpireExecutor(name, world.state.executors[name].incarnation, "its lease expired"))
+        for one in world.processes if self._rng.random() < 0.5 else ():
+            if one.placement.executor == name:
+                one.kill()
+        world.register(name)
+
+    def reconnect(self, process: Process | None = None) -> None:
+        self._world.connect(process.placement.executor if process else self._rng.choice(EXECUTORS))
+
+    def change_leader(self, process: Process | None = None) -> None:
+        """Some of the proposed commands are committed. The replica leads from now on."""
+        world = self._world
+        for _ in range(self._rng.randint(0, len(world.proposed))):
+            world.commit()
+        world.machine, world.replica = world.replica, world.machine
+        world.begin_term()
+
+    def repeat_request(self) -> None:
+        if sent := self._world.sent[-self._rng.choice((2, 10, 1_000)) :]:
+            name, call = self._rng.choice(sent)
+            self._world.requests.take(Session(name), [call])
+
+    def snapshot(self) -> None:
+        self._world.compare_replica()
+        self._world.replica.restore(b"".join(self._world.machine.snapshot()))
+
+    def pause(self) -> None:
+        if not self._resume():
+            for job in self._job():
+                self._world.apply(c.PauseJob(job.id))
+
+    def _resume(self) -> list[object]:
+        return [self._world.apply(c.ResumeJob(job.id)) for job in list(self._world.state.jobs.values()) if job.paused]
+
+    def drain(self) -> None:
+        if not self._undrain():
+            self._world.apply(c.DrainExecutor(self._rng.choice(EXECUTORS), self._rng.choice((None, 0))))
+
+    def _undrain(self) -> list[object]:
+        return [self._world.apply(c.UndrainExecutor(name)) for name in list(self._world.state.drains)]
+
+    def cancel(self) -> None:
+        for job in self._job(is_root=True) if self._rng.random() < 0.7 else self._job():
+            self._world.model.jobs[job.uid].was_canceled = True
+            self._world.apply(c.CancelJob(job.id))
+
+    def retry(self, uid: int = 0) -> None:
+        """As in `Service.retry_job`."""
+        world = self._world
+        uids = [uid or self._rng.choice(world.roots)]
+        for one in uids:
+            if one not in world.state.job_ids:
+                for command in unarchive_commands(decode_state(self._archive[one]), ()):
+                    world.apply(command)
+                world.model.counts["unarchived"] += 1
+            uids += [step.child_uid for step in repeated_steps(world.state, one) if step.child_uid]
+        if (job := world.state.job_of(uids[0])) and job.ended_at_ms and not job.done:
+            world.apply(c.RetryTasks(job.id, f"retry-{world.state.revision}"))
+
+    def archive(self) -> None:
+        state = self._world.state
+        for job in self._job(has_ended=True):
+            self._archive[job.uid] = b"".join(encode_state(archive_of(state, job)))
+            self._world.apply(c.PruneJobs(state.revision, ((job.uid, job.mod_revision),)))
+
+    def limit(self) -> None:
+        low = {name: value for name, value in _LOW.items() if self._rng.random() < 0.3}
+        self._world.apply(c.SetLimits(replace(ClusterLimits(), **low)))
+        self._world.apply(c.SetProject(DEFAULT_PROJECT, *(self._rng.choice((0, 0, most)) for most in (1, 4, 4))))
+
+    def signal(self) -> None:
+        if self._signals and self._rng.random() < 0.3:
+            self._world.apply(self._rng.choice(self._signals))
+            return
+        for job in self._job():
+            command = self._world.signal(job, self._rng.choice(SIGNALS))
+            self._signals += [command] * (command.token in self._world.state.steps.of(job.uid).signals)
+
+    def pass_time(self) -> None:
+        self._world.clock.now += self._rng.choice((0.001, 0.02, 0.06, 2))
+
+    def stop(self) -> None:
+        self._resume()
+        self._undrain()
+        self._world.apply(c.SetLimits(ClusterLimits()))
+        self._world.apply(c.SetProject(DEFAULT_PROJECT))
+        self._world.model.failure_rate = 0

@@ -1,0 +1,159 @@
+"""The properties of durable jobs, checked from what processes do and what the state records."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from msgspec import Struct, msgpack
+
+from tests.sim.durable.process import Process
+from tests.sim.raft.ledger import Violation
+from tiflow.client.durable.perform import CurrentStep
+from tiflow.sched.model import Job
+from tiflow.sched.state import State
+from tiflow.spec.model import MASTER_GROUP, Blob
+from tiflow.spec.python import calls
+from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Step, StepReply, StepRequest
+
+#: parts of the errors with which tasks may fail
+_EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError")
+
+
+class KnownJob(Struct):
+    ended: dict[int, Step] = {}  #: the recorded steps
+    history: list[str] = []  #: what its function has seen since the last retry
+    signals: dict[str, list[int]] = {}  #: the accepted values, by name
+    effects: dict[tuple[int, int], tuple[int, ...]] = {}  #: by step and attempt: its value
+    attempts: dict[int, int] = {}  #: by step: the highest one that had an effect
+    strays: bool = False  #: whether its replays differ from now on
+    was_canceled: bool = False  #: by a user
+    known_at_end: int = 0  #: the last `Step.order` that the function can have seen before it has ended
+
+
+class Model:
+    """Violations are stored, because the runtime would catch them as exceptions of the user."""
+
+    def __init__(self, rng: Random, state: Callable[[], State], blobs: dict[Blob, bytes]) -> None:
+        self.jobs: defaultdict[int, KnownJob] = defaultdict(KnownJob)
+        self.counts: Counter[str] = Counter()
+        self.failure_rate = 0.0
+        self._rng, self._state, self._blobs = rng, state, blobs
+        self._keys: dict[str, tuple[int, int]] = {}
+        self._violation = ""
+
+    def violate(self, text: str) -> None:
+        self._violation = self._violation or text
+
+    def require(self, condition: object, text: str, *details: object) -> None:
+        if not condition:
+            self.violate(f"{text}: {details!s:.600}")
+
+    def raise_violation(self) -> None:
+        if self._violation:
+            raise Violation(self._violation)
+
+    # ---- what processes do
+
+    def effect(self, process: Process, step: CurrentStep) -> tuple[tuple[int, ...], bool]:
+        """Return a new value, and whether the step fails."""
+        job, number, placement = self.jobs[process.uid], step.number, self._state().placements.get(process.placement.id)
+        self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
+        owner = self._keys.setdefault(step.key, (process.uid, number))
+        self.require(owner == (process.uid, number), "two steps have one key", step, owner)
+        if placement is not None and placement.has(process.index):  # otherwise only its attempt number fences it
+            self.require(number not in job.ended, "a recorded step runs again", process, step)
+            self.require(step.attempt > job.attempts.get(number, 0), "attempts do not rise", process, step)
+        self.counts["repeated effects" if number in job.attempts else "effects"] += 1
+        job.attempts[number] = max(step.attempt, job.attempts.get(number, 0))
+        value = job.effects[number, step.attempt] = process.uid, number, step.attempt, self._rng.getrandbits(32)
+        return value, self._rng.random() < self.failure_rate
+
+    def check_value(self, process: Process, value: tuple[Any, ...]) -> None:
+        job, number = self.jobs[value[0]], value[1]
+        recorded = job.effects.get((number, job.ended[number].attempt)) if number in job.ended else None
+        self.require(value[:4] == recorded, "a value is not the recorded one", process, value[:4], recorded)
+
+    def check_seen(self, process: Process, what: str) -> None:
+        if process.position == len(process.history):
+            process.history.append(what)
+        else:
+            self.counts["replayed"] += 1
+        before = process.history[process.position]
+        self.require(what == before, "a replay sees something else", process, before, what)
+        process.position += 1
+
+    def check_signal(self, process: Process, name: str, value: int) -> None:
+        sent, at = self.jobs[process.uid].signals.get(name, []), process.signals.count(name)
+        self.require(sent[at : at + 1] == [value], "a signal is out of order", process, value, at, sent)
+        process.signals.append(name)
+
+    def check_request(self, process: Process, data: bytes) -> None:
+        request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
+        self.require(not (process.has_strayed and request.begin), "a replay that differs begins a step", process)
+        if request.begin and request.begin[0].kind == END:
+            job.known_at_end = max(job.known_at_end, request.after)
+
+    def note_reply(self, process: Process, data: bytes) -> None:
+        process.was_refused |= (is_full := msgpack.decode(data, type=StepReply).is_full)
+        self.counts["refused"] += is_full
+
+    def check_leave(self, process: Process, error: str) -> None:
+        if process.has_strayed:
+            self.require("replay differs" in error and "programs.py:" in error, "the line is not named", error)
+            self.counts["diverged"] += 1
+        elif error:
+            self.require(process.was_refused and "differs" not in error, "a correct program fails", process, error)
+
+    def check_end(self, process: Process, error: str) -> None:
+        self.require(not process.has_strayed, "a replay that differs is not reported", process)
+        self.require(not error or any(one in error for one in _EXPECTED), "an unexpected error", process, error)
+
+    # ---- what the state records
+
+    def check_state(self, state: State) -> None:
+        for uid, job_id in state.job_ids.items():
+            known, steps = self.jobs[uid], state.steps.of(uid).steps
+            for number, step in known.ended.items():
+                self.require(steps.get(number) == step, "a recorded step has changed", step, steps.get(number))
+            for number, step in steps.items():
+                if step.outcome is not None and number not in known.ended:
+                    known.ended[number] = step
+                    self._check_new(state, state.jobs[job_id], step)
+            if state.groups[uid, MASTER_GROUP].awaits:
+                self.require(MASTER_GROUP not in state.waiting.get(uid, ()), "a suspended job is queued", job_id)
+
+    def _check_new(self, state: State, job: Job, step: Step) -> None:
+        known, spec, outcome = self.jobs[job.uid], step.spec, step.outcome
+        self.counts[f"{spec.kind} {'failed' if outcome.error else 'ended'}"] += 1
+        if step.child_uid and outcome.error == f"job {step.child_id} was canceled":
+            self.require(self.jobs[step.child_uid].was_canceled, "a step fails that no user has canceled", step)
+        if spec.wait_ms and not outcome.data:
+            self.require(step.ended_at_ms >= step.began_at_ms + spec.wait_ms, "a timer ends early", step)
+        if spec.kind == SIGNAL and outcome.error:
+            left = [one for one in state.steps.of(job.uid).signals.values() if one.name == spec.name]
+            self.require(all(one.is_taken for one in left), "a wait times out although it has a signal", step)
+        if spec.kind == CALL and not outcome.error:
+            value = calls.value_of(self._blobs.get(outcome.data, outcome.data))
+            self.require(value[:4] == known.effects.get((spec.number, step.attempt)), "a wrong outcome", step)
+            self.require(step.attempt == known.attempts[spec.number], "an outcome of an old attempt", step)
+            inputs = [known.ended.get(number) for number in spec.needs]
+            self.require(None not in inputs, "a step has run before one that it needs", step)
+
+    def check_retry(self, state: State, uid: int) -> None:
+        """A job was continued. Only failures are repeated: none on which a step depends, and all that came late."""
+        known, steps = self.jobs[uid], state.steps.of(uid).steps
+        gone = {number: step for number, step in known.ended.items() if steps.get(number) != step}
+        has_raised = any(step.spec.kind == END for step in gone.values())
+        for number, step in list(known.ended.items()):
+            if number in gone:
+                self.require(has_raised and step.outcome.error, "a retry repeats this", step)
+                self.counts["failures repeated"] += step.spec.kind != END
+                del known.ended[number]
+            elif step.outcome.error and step.spec.kind in (CALL, JOB):
+                causes = [one for one in step.spec.needs if one in gone and gone[one].outcome == step.outcome]
+                self.require(not (causes and step.outcome.data), "a failure stays, but not its cause", step, causes)
+                is_unseen = has_raised and step.order > known.known_at_end
+                self.require(not is_unseen, "a retry keeps a failure that the function has not seen", step)
+        known.history, known.known_at_end = [], 0
+        self.counts["retries"] += 1

@@ -1,0 +1,193 @@
+"""Random programs for durable jobs, and the job that interprets them.
+
+A program is a list of operations. All that the function has seen goes into the arguments of its next step, so a
+replay that sees anything else differs.
+"""
+
+from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION
+from random import Random
+from typing import Any
+from zlib import crc32
+
+import tiflow
+from tests.sim.durable.process import Process
+from tiflow.errors import TaskFailed
+
+SIGNALS = ("a", "b")
+STRAYS = ("arguments", "task", "sleep", "return", "raise")
+_WEIGHTS = {
+    "call": 5,
+    "submit": 5,
+    "map": 2,
+    "child": 2,
+    "result": 3,
+    "gather": 1,
+    "wait": 1,
+    "done": 1,
+    "as_completed": 2,
+    "sleep": 1,
+    "signal": 2,
+    "attempt": 3,
+    "fail": 0.3,
+}
+_OPTIONS = ({}, {}, {"retries": 2, "backoff": 0.01}, {"max_workers": 2}, {"timeout": 600})
+_SIZES = (0,) * 12 + (300, 300, 70_000)  #: a result of a task, an outcome in the log, a blob
+
+
+class Failure(Exception):
+    """What steps and programs raise."""
+
+
+CAUGHT = (Failure, TaskFailed, TimeoutError)
+
+
+def draw(rng: Random, length: int, depth: int = 2) -> list[Any]:
+    """Return a program. `depth` limits the nesting of blocks and children."""
+
+    def operation(name: str) -> list[Any]:
+        picks = [rng.randrange(4) for _ in range(rng.choice((0, 0, 1, 1, 3)))]
+        timeout, options = rng.choice((None, None, 0, 0.02, 30)), rng.choice(_OPTIONS)
+        blocks = (draw(rng, rng.randint(least, 3), depth - 1) for least in (1, 0, 0))
+        arguments = {
+            "call": lambda: [options, picks, rng.choice(_SIZES)],
+            "submit": lambda: [options, picks, rng.choice(_SIZES)],
+            "map": lambda: [options, rng.randint(1, 4), rng.random() < 0.5],
+            "child": lambda: [next(blocks), picks],
+            "result": lambda: [rng.randrange(4), timeout],
+            "gather": lambda: [timeout],
+            "wait": lambda: [timeout, rng.choice((ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION))],
+            "as_completed": lambda: [timeout, draw(rng, rng.randint(0, 1), 0)],
+            "sleep": lambda: [rng.choice((0, 0.01, 5, 86_400))],
+            "signal": lambda: [rng.choice(SIGNALS), timeout],
+            "attempt": lambda: [*blocks, rng.random() < 0.3],
+        }
+        return [name, *arguments.get(name, list)()]
+
+    names = [name for name in _WEIGHTS if depth or name not in ("child", "attempt", "as_completed")]
+    return [operation(name) for name in rng.choices(names, [_WEIGHTS[name] for name in names], k=length)]
+
+
+@tiflow.task
+def act(seen: int, size: int, *inputs: Any) -> tuple[Any, ...]:
+    process, step = Process.current, tiflow.current_step()
+    process.pause("before the effect")
+    for value in _values(inputs):
+        process.model.check_value(process, value)
+    value, fails = process.model.effect(process, step)
+    process.pause("after the effect")
+    if fails:
+        raise Failure(value)
+    return (*value, b"x" * size)
+
+
+@tiflow.task
+def other(*arguments: Any) -> None:
+    Process.current.model.violate("a step of a replay that differs has run")
+
+
+def _values(inputs: Any) -> list[Any]:
+    return [one for one in inputs if isinstance(one, tuple)]  # children return numbers
+
+
+@tiflow.job
+def interpret(program: list[Any], *inputs: Any) -> Any:
+    run = _Run()
+    run.see([value[:4] for value in _values(inputs)])
+    try:
+        run.block(program)
+    except _Return:
+        return None
+    return run.seen
+
+
+class _Return(Exception):
+    pass
+
+
+class _Run:
+    def __init__(self) -> None:
+        self.seen = 0
+        self._process, self._futures = Process.current, list[Any]()
+
+    def see(self, what: Any) -> None:
+        self._process.check_alive()
+        if isinstance(what, tuple):
+            self._process.model.check_value(self._process, what)
+            what = what[:4]
+        self.seen = crc32(repr(what).encode(), self.seen)
+        self._process.model.check_seen(self._process, repr(what))
+
+    def block(self, program: list[Any]) -> None:
+        for name, *arguments in program:
+            self._process.check_alive()
+            getattr(self, name)(*arguments)
+
+    def _pick(self, picks: list[int]) -> list[Any]:
+        return [self._futures[-1 - pick % len(self._futures)] for pick in picks if self._futures]
+
+    def call(self, options: dict[str, Any], picks: list[int], size: int) -> None:
+        self.see((act.options(**options) if options else act)(self.seen, size, *self._pick(picks)))
+
+    def submit(self, options: dict[str, Any], picks: list[int], size: int) -> None:
+        self._futures.append(act.options(**options).submit(self.seen, size, *self._pick(picks)))
+
+    def map(self, options: dict[str, Any], count: int, is_chained: bool) -> None:
+        inputs = self._futures[-count:] if is_chained else [0] * count
+        self._futures += act.options(**options).map([self.seen] * len(inputs), [0] * len(inputs), inputs)
+
+    def child(self, program: list[Any], picks: list[int]) -> None:
+        self._futures.append(interpret.submit(program, *self._pick(picks), self.seen))
+
+    def result(self, pick: int, timeout: float | None) -> None:
+        for future in self._pick([pick]):
+            self.see(future.result(timeout))
+
+    def gather(self, timeout: float | None) -> None:
+        for value in tiflow.gather(self._futures[-4:], timeout):
+            self.see(value)
+
+    def wait(self, timeout: float | None, return_when: str) -> None:
+        self.see([future.number for future in tiflow.wait(self._futures[-4:], timeout, return_when).done])
+
+    def done(self) -> None:
+        self.see([future.done() for future in self._futures[-2:]])
+
+    def as_completed(self, timeout: float | None, body: list[Any]) -> None:
+        for future in tiflow.as_completed(self._futures[-4:], timeout):
+            self.see([future.number, repr(future.exception())])
+            self.block(body)
+
+    def sleep(self, duration_s: float) -> None:
+        tiflow.sleep(duration_s)
+
+    def signal(self, name: str, timeout: float | None) -> None:
+        value = tiflow.wait_for_signal(name, timeout)
+        self._process.model.check_signal(self._process, name, value)
+        self.see(value)
+
+    def attempt(self, body: list[Any], handler: list[Any], cleanup: list[Any], raises_again: bool) -> None:
+        try:
+            self.block(body)
+        except CAUGHT as error:
+            self.see(repr(error))
+            self.block(handler)
+            if raises_again:
+                raise
+        finally:
+            self.block(cleanup)
+
+    def fail(self) -> None:
+        raise Failure(self.seen)
+
+    def stray(self, how: str) -> None:
+        """Take a step, and do something else in each replay that has its outcome."""
+        if not self._process.strays:
+            act(self.seen, 0)
+            self._process.model.jobs[self._process.uid].strays = True
+            tiflow.sleep(60)
+            return
+        self._process.has_strayed = True
+        if how in ("return", "raise"):
+            raise _Return if how == "return" else Failure(0)
+        {"arguments": act, "task": other, "sleep": lambda *_: tiflow.sleep(1)}[how](self.seen, how == "arguments")
+        self._process.model.violate(f"a replay with another {how} goes on")

@@ -1,0 +1,66 @@
+"""Random schedules of durable jobs, each reproducible by its seed."""
+
+import io
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, redirect_stderr
+from hashlib import sha256
+from random import Random
+from unittest import mock
+
+from tests.sim.durable import programs
+from tests.sim.durable.faults import RATES, Faults
+from tests.sim.durable.world import World
+from tests.sim.raft.schedule import STEPS
+from tests.sim.raft.world import Trace
+from tiflow.client.durable import data
+from tiflow.master import steps as step_requests
+from tiflow.spec.model import Blob
+
+
+@contextmanager
+def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
+    blobs: dict[Blob, bytes] = {}
+
+    def upload(project: str, content: bytes) -> Blob:
+        blobs[blob := Blob(sha256(content).hexdigest(), len(content))] = content
+        return blob
+
+    with (
+        mock.patch.object(data, "_upload", upload),
+        mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
+        mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
+        mock.patch("time.process_time", float),
+        mock.patch.dict(os.environ),
+        redirect_stderr(io.StringIO()),
+        closing(World(rng, trace, blobs)) as world,
+    ):
+        yield world
+
+
+def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
+    """Run a schedule, and return counts of what has happened. `changes` may set `RATES`. Raises Violation."""
+    rng = Random(seed)
+    rates = {name: (changes or {}).get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
+    with simulation(rng, trace) as world:
+        faults, world.model.failure_rate = Faults(world), rng.choice((0, 0.1, 0.3))
+        for number in range(rng.randint(1, 3)):
+            program = programs.draw(rng, rng.randint(3, 12))
+            if rng.random() < 0.1:
+                program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
+            world.trace("program", "", str(program))
+            world.submit(f"job-{number}", program)
+        for _ in range(steps):
+            for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
+                world.trace("fault", "", name)
+                getattr(faults, name)()
+            if not (world.step() or world.idle()) and all(job.done for job in world.state.jobs.values()):
+                break
+        faults.stop()
+        world.settle()
+        for uid in world.roots:
+            faults.retry(uid)
+        world.settle()
+        world.model.counts["finished"] = sum(job.done for job in world.state.jobs.values())
+        return world.model.counts

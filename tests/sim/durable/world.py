@@ -1,0 +1,286 @@
+"""A leader, its executors and their processes, which move one event at a time."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Any
+
+from msgspec.structs import replace
+
+from tests.sim.durable import programs
+from tests.sim.durable.model import Model
+from tests.sim.durable.process import Process
+from tests.sim.raft.ledger import Violation
+from tests.sim.raft.loop import Clock, Loop
+from tests.sim.raft.world import Trace
+from tiflow.client.durable import specs
+from tiflow.client.durable.data import Arguments
+from tiflow.errors import Internal
+from tiflow.exec.step_calls import StepCalls
+from tiflow.master.steps import StepRequests
+from tiflow.master.watchers import Watchers
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched import commands as c
+from tiflow.sched.admission import admit
+from tiflow.sched.checks import check
+from tiflow.sched.duties import due, due_timers, next_due_ms, recalled
+from tiflow.sched.machine import Machine, Reply
+from tiflow.sched.model import Job, group_spec
+from tiflow.sched.plan import plan
+from tiflow.sched.room import room_max
+from tiflow.sched.state import State
+from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.python import calls
+from tiflow.spec.steps import SIGNAL
+
+EXECUTORS = ("e1", "e2")
+SETTLE_EVENTS_MAX = 50_000
+EXCLUDED_S = 600  #: the longest time for which an executor gets no tasks after crashes
+
+Event = Callable[[], object]
+
+
+class Session:
+    """What `StepRequests` needs of a session, and the messages on their way."""
+
+    def __init__(self, name: str) -> None:
+        self.name = self.executor_uid = name
+        self.closed = self.draining = False
+        self.requests: deque[pb.StepCall] = deque()
+        self.replies: deque[pb.StepAnswer] = deque()
+
+    def send(self, message: pb.LeaderMessage) -> None:
+        self.replies.append(message.step_answer)
+
+
+class World:
+    def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes]) -> None:
+        self.rng, self.trace, self.clock = rng, trace or (lambda *event: None), Clock()
+        self.machine, self.replica = Machine(), Machine()
+        self.model = Model(rng, lambda: self.state, blobs)
+        self.calls = {name: StepCalls() for name in EXECUTORS}
+        self.sessions: dict[str, Session] = {}
+        self.processes: list[Process] = []
+        self.roots: list[int] = []  #: uids of the jobs that were submitted
+        self.sent: list[tuple[str, pb.StepCall]] = []  #: all requests so far
+        self.proposed: deque[tuple[c.AnyCommand, asyncio.Future[Any] | None]] = deque()
+        self.on_boundary: Callable[[Process], None] = lambda process: None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._slots, self._backlog = rng.choice((1, 2, 4)), rng.choice((0, 0, 2))
+        self._checked = (0, 0)  #: revision and time at which the leader has last looked for work
+        self.begin_term()
+        self.apply(c.SetFormat(c.FORMAT))
+        for name in EXECUTORS:
+            self.register(name)
+
+    @property
+    def state(self) -> State:
+        return self.machine.state
+
+    @property
+    def now_ms(self) -> int:
+        return round(self.clock.now * 1_000)
+
+    # ---- the log
+
+    def apply(self, command: c.AnyCommand) -> Reply:
+        entry = c.encode_entry(c.Entry(self.now_ms, self.now_ms, (admit(self.state, command),)))
+        ended = list(self.state.finished)
+        (reply,) = self.machine.apply(entry)
+        self.replica.apply(entry)
+        self.trace("apply", "", f"{command!r:.300} {reply.error or ''}")
+        if isinstance(reply.error, Internal):
+            raise Violation(str(reply.error))
+        check(self.state)
+        for uid in ended if isinstance(command, c.RetryTasks) else ():
+            if uid not in self.state.finished:
+                self.model.check_retry(self.state, uid)
+        self.model.check_state(self.state)
+        self.model.raise_violation()
+        for placement in reply.value if isinstance(command, c.PlaceTasks) else ():
+            job = self.state.jobs[placement.job_id]
+            spec = group_spec(job, self.state.groups[job.uid, placement.group])
+            start = partial(Process, self.model, self.calls[placement.executor], placement)
+            self.processes += [start(index, spec) for index in range(placement.start, placement.stop)]
+        self._watchers.notify()
+        return reply
+
+    async def propose_internal(self, command: c.AnyCommand) -> Any:
+        """As in `Proposer`."""
+        self.proposed.append((admit(self.state, command), future := self.loop.create_future()))
+        return await future
+
+    def commit(self) -> None:
+        command, future = self.proposed.popleft()
+        reply = self.apply(command)
+        self.model.counts["suspended"] += isinstance(command, c.SuspendJob) and reply.value
+        if future is not None:
+            future.set_exception(reply.error) if reply.error else future.set_result(reply.value)
+
+    def compare_replica(self) -> None:
+        if self.machine.digest() != self.replica.digest():
+            raise Violation("a replica from a snapshot differs")
+
+    # ---- the leader
+
+    def begin_term(self) -> None:
+        self.end_term()
+        self.loop, self._watchers = Loop(self.clock), Watchers()
+        self.loop.enter()
+        self.machine.on_changed, self.replica.on_changed = self._watchers.note_change, lambda uid: None
+        self.requests = StepRequests(self.machine, self, self._watchers, 1.0, self._spawn, lambda: None)
+        self.requests.retry, self.requests.with_retry_policy = DEFAULT_RETRY, _with_retry_policy
+        self._checked = (0, 0)
+        for name in EXECUTORS:
+            self.connect(name)
+
+    def end_term(self) -> None:
+        self.proposed.clear()
+        for task in self._tasks:
+            task.get_coro().close()
+        self._tasks = []
+
+    def _spawn(self, work: Any) -> asyncio.Task[None]:
+        self._tasks.append(task := self.loop.create_task(work))
+        return task
+
+    def _turn(self) -> None:
+        self.loop.turn()
+        for task in [task for task in self._tasks if task.done()]:
+            self._tasks.remove(task)
+            task.result()
+
+    def _look_for_work(self) -> None:
+        state, self._checked = self.state, (self.state.revision, self.now_ms)
+        targets = {uid: room_max(state, one) for uid, one in state.executors.items() if one.alive}
+        places = plan(state, self.now_ms, targets, depth=lambda uid, group: self._backlog)
+        work = [*due(state, (), self.now_ms), due_timers(state, self.now_ms), places and c.PlaceTasks(tuple(places))]
+        self.proposed.extend((command, None) for command in work if command)
+
+    # ---- executors
+
+    def register(self, name: str) -> None:
+        self.apply(c.RegisterExecutor(name, f"boot-{self.state.revision}", name, f"{name}:1", self._slots))
+
+    def connect(self, name: str) -> None:
+        """Messages on their way are lost. Requests that the leader has begun go on."""
+        if name in self.sessions:
+            self.sessions[name].closed = True
+        self.sessions[name] = Session(name)
+        self.calls[name].resend_all()
+
+    def _run(self, process: Process) -> None:
+        process.resume()
+        self.trace("run", "", f"{process} {process.end or process.at}")
+        if process.end is None:
+            self.on_boundary(process)
+
+    def _report(self, process: Process) -> None:
+        self.processes.remove(process)
+        self.apply(c.TaskEvents(process.placement.executor, process.placement.incarnation, (process.end,)))
+
+    def _deliver(self, session: Session) -> None:
+        self.sent.append((session.name, call := session.requests.popleft()))
+        self.requests.take(session, [call])
+
+    def _must_stop(self, process: Process) -> bool:
+        placement, state = process.placement, self.state
+        if placement.id not in state.placements or state.jobs[placement.job_id].closed:
+            return True
+        return bool(state.drains) and placement.id in recalled(state, self.now_ms).get(placement.executor, ())
+
+    # ---- clients
+
+    def submit(self, id: str, program: list[Any]) -> None:
+        code = GroupSpec(MASTER_GROUP, Python("", durable=True))
+        spec = _with_retry_policy(specs.child(code, programs.interpret, {"id": id}, Arguments([program])))
+        self.roots.append(self.apply(c.SubmitJob(spec, f"token of {id}", self.now_ms)).value.uid)
+
+    def signal(self, job: Job, name: str) -> c.SendSignal:
+        value = self.state.revision
+        command = c.SendSignal(job.id, job.uid, f"signal-{value}", name, calls.encode(value))
+        if self.apply(command).error is None:
+            self.model.jobs[job.uid].signals.setdefault(name, []).append(value)
+        return command
+
+    # ---- events
+
+    def step(self) -> bool:
+        """Let a random one of the possible events happen. Return whether there was one."""
+        events: list[Event] = []
+        for process in self.processes:
+            if process.end is not None:
+                events.append(partial(self._report, process))
+                continue
+            if not process.is_waiting:
+                events += [partial(self._run, process)] * 3
+            if not process.stopped and self._must_stop(process):
+                events.append(process.stop)
+        for name, session in self.sessions.items():
+            session.requests.extend(call for message in self.calls[name].take_messages() for call in message.calls)
+            if session.requests:
+                events.append(partial(self._deliver, session))
+            if session.replies:
+                events.append(lambda one=session: self.calls[one.name].answer(one.replies.popleft()))
+        if self.proposed:
+            events.append(self.commit)
+        if self._checked != (self.state.revision, self.now_ms) and all(future for _, future in self.proposed):
+            events.append(self._look_for_work)
+        if self.loop.next_due() <= self.clock.now:
+            events.append(self._turn)
+        if events:
+            self.rng.choice(events)()
+        self.model.raise_violation()
+        return bool(events)
+
+    def idle(self) -> bool:
+        """No event is possible: go on to the next time, or send a signal. Return whether a job waits for that."""
+        state = self.state
+        if (linger_s := self.loop.next_due()) < float("inf"):
+            self.clock.now = linger_s
+            return True
+        self.model.require(not (state.placements or self.processes), "a job waits with a process", self.processes)
+        active = [job for job in state.jobs.values() if not job.ended_at_ms]
+        steps = [(job, step) for job in active for step in state.steps.of(job.uid).open_steps()]
+        for job in active:
+            if state.groups[job.uid, MASTER_GROUP].awaits and not any(s.group for one, s in steps if one is job):
+                self.model.require(job.uid not in state.waiting, "a waiting job is queued", job.id)
+        self.model.raise_violation()
+        times = [step.due_at_ms for _, step in steps if step.due_at_ms] + [next_due_ms(state, self.now_ms)]
+        waits = [(job, step.spec.name) for job, step in steps if step.spec.kind == SIGNAL]
+        if waits and (not any(times) or self.rng.random() < 0.5):
+            self.signal(*self.rng.choice(waits))
+        elif active and any(times):
+            self.clock.now = max(self.now_ms + 1, min(filter(None, times))) / 1_000
+        else:
+            return False
+        return True
+
+    def settle(self) -> None:
+        """Run without faults until all jobs have ended."""
+        has_waited = False
+        for _ in range(SETTLE_EVENTS_MAX):
+            if self.step() or self.idle():
+                has_waited = False
+            elif not (active := [job.id for job in self.state.jobs.values() if not job.ended_at_ms]):
+                return self.compare_replica()
+            elif has_waited:
+                raise Violation(f"jobs are stuck: {active}")
+            else:
+                self.clock.now, has_waited = self.clock.now + EXCLUDED_S, True
+        raise Violation("jobs are busy without an end")
+
+    def close(self) -> None:
+        for process in self.processes:
+            with suppress(Exception):
+                process.kill()
+        self.end_term()
+        asyncio._set_running_loop(None)
+
+
+def _with_retry_policy(spec: JobSpec) -> JobSpec:
+    (master,) = spec.groups
+    return replace(spec, groups=(replace(master, retry=master.retry.with_defaults(DURABLE_RETRY)),))
