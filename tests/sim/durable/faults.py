@@ -31,13 +31,13 @@ RATES = {
     "signal": 0.02,
     "pass_time": 0.04,
 }
-_LOW = {"step_groups_kept": 2, "pool_groups_max": 3, "job_steps_max": 12, "job_signals_max": 2, "jobs_max": 4}
 
 
 class Faults:
     def __init__(self, world: World) -> None:
         self._world, self._rng = world, world.rng
         self._archive: dict[int, bytes] = {}  #: by job uid
+        self._archived_groups = 0  #: the most that an archived job has
         self._signals: list[c.SendSignal] = []
 
     def _job(self, *, has_ended: bool = False, is_root: bool = False) -> list[Job]:
@@ -107,6 +107,8 @@ class Faults:
             if one not in world.state.job_ids:
                 for command in unarchive_commands(decode_state(self._archive[one]), ()):
                     world.apply(command)
+                if one not in world.state.job_ids:  # there is no room
+                    return
                 world.model.counts["unarchived"] += 1
             uids += [step.child_uid for step in repeated_steps(world.state, one) if step.child_uid]
         if (job := world.state.job_of(uids[0])) and job.ended_at_ms and not job.done:
@@ -115,11 +117,20 @@ class Faults:
     def archive(self) -> None:
         state = self._world.state
         for job in self._job(has_ended=True):
+            self._archived_groups = max(self._archived_groups, len(state.group_names[job.uid]))
             self._archive[job.uid] = b"".join(encode_state(archive_of(state, job)))
             self._world.apply(c.PruneJobs(state.revision, ((job.uid, job.mod_revision),)))
 
     def limit(self) -> None:
-        low = {name: value for name, value in _LOW.items() if self._rng.random() < 0.3}
+        state = self._world.state
+        low = {  # `checks.check` does not expect more than a limit allows
+            "pool_groups_max": max([3, *map(len, state.group_names.values()), self._archived_groups]),
+            "jobs_max": len(state.jobs) + 1,
+            "step_groups_kept": 2,
+            "job_steps_max": 12,
+            "job_signals_max": 2,
+        }
+        low = {name: value for name, value in low.items() if self._rng.random() < 0.3}
         self._world.apply(c.SetLimits(replace(ClusterLimits(), **low)))
         self._world.apply(c.SetProject(DEFAULT_PROJECT, *(self._rng.choice((0, 0, most)) for most in (1, 4, 4))))
 

@@ -107,7 +107,9 @@ class Model:
 
     def check_end(self, process: Process, error: str) -> None:
         self.require(not process.has_strayed, "a replay that differs is not reported", process)
-        self.require(not error or any(one in error for one in _EXPECTED), "an unexpected error", process, error)
+        is_passed_on = any(step.outcome.error == error for step in self.jobs[process.uid].ended.values())
+        is_expected = not error or is_passed_on or any(one in error for one in _EXPECTED)
+        self.require(is_expected, "an unexpected error", process, error)
 
     # ---- what the state records
 
