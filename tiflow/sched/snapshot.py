@@ -114,7 +114,7 @@ def encode_state(state: State) -> Iterator[bytes]:
     for uid, job in state.checkpoints.jobs.items():
         tables.append(_Table("checkpoints", _with_key((uid,), _values(job.values)), lambda row: len(row[1].value)))
         tables.append(_Table("fences", [(uid, job.fences.copy())]))
-    durable = [(uid, _values(job.steps), _values(job.signals)) for uid, job in state.steps.jobs.items()]
+    durable = [(uid, _values(job.steps), _values(job.signals)) for uid, job in sorted(state.steps.jobs.items())]
     tables.append(_Table("steps", ((uid, one) for uid, steps, _ in durable for one in steps), _step_size))
     tables.append(_Table("signals", ((uid, one) for uid, _, signals in durable for one in signals), _signal_size))
     return _frames(head, tables)
