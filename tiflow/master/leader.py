@@ -290,8 +290,7 @@ class Leader:
             if reason := await self._proposer.propose_internal(command):
                 log.info("job_failed", uid=command.uid, reason=reason)
         elif isinstance(command, CancelJob):
-            with suppress(NotFound):  # it has ended and was deleted meanwhile
-                await self._proposer.propose_internal(command)
+            await self._proposer.propose_internal(command)
         else:
             raise AssertionError(f"unknown duty {command!r}")
 

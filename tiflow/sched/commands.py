@@ -84,6 +84,7 @@ class CancelJob(Record, frozen=True, tag=2):
     uid: int = 0  #: 0: any job with this id
     by: str = ""
     reason: Annotated[str, Since(4)] = ""
+    if_orphan: Annotated[bool, Since(5)] = False  #: whether it is ignored unless the job is in `State.orphans`
 
 
 class DeleteJob(Record, frozen=True, tag=3):

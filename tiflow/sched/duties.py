@@ -34,7 +34,7 @@ def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Ite
         if (job := state.job_of(uid)) is not None and needs_client(job)
     ]
     orphans = (state.jobs[state.job_ids[uid]] for uid in nsmallest(ORPHANS_AT_ONCE, state.orphans))
-    cancels: list[AnyCommand] = [CancelJob(job.id, job.uid, reason="its parent has ended") for job in orphans]
+    cancels = [CancelJob(job.id, job.uid, reason="its parent has ended", if_orphan=True) for job in orphans]
     return [*expire_jobs, *clients_gone, *cancels] + [
         ExpireExecutor(uid, incarnation, "its lease expired")
         for uid, incarnation in sorted(lost)

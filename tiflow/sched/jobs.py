@@ -135,7 +135,8 @@ def check_specs(state: State, what: str, more_bytes: int) -> None:
 
 def cancel_job(draft: Draft, command: CancelJob) -> None:
     """Cancel waiting tasks now. Running tasks end when their executor reports it, or is lost."""
-    cancel(draft, find_job(draft.state, command.job_id, command.uid))
+    if not command.if_orphan or command.uid in draft.state.orphans:  # else its parent was retried meanwhile
+        cancel(draft, find_job(draft.state, command.job_id, command.uid))
 
 
 def cancel(draft: Draft, job: Job) -> None:
