@@ -1,7 +1,7 @@
 """Continues a durable job that has failed or was canceled, together with its children.
 
-Outcomes stay, except for failures on which no later step depends: the function has named them in its step END. These
-steps and the calls that were interrupted are deleted, so that the replay begins them again.
+Outcomes stay, except for failures on which no later step depends: the function has named the others in its step END.
+These steps and the calls that were interrupted are deleted, so that the replay begins them again.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from tiflow.sched.projects import check_quotas
 from tiflow.sched.state import State
 from tiflow.sched.steps import end_of
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import Step
+from tiflow.spec.steps import NEEDS_MAX, Step
 
 
 def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
@@ -45,10 +45,11 @@ def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
 def repeated_steps(state: State, uid: int) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
     steps, last = state.steps.of(uid), end_of(state, uid)
-    failed = set(last.spec.needs) if last and last.outcome and last.outcome.error else set()
+    has_raised = last and last.outcome and last.outcome.error
+    kept = set(last.spec.needs) if last and has_raised and len(last.spec.needs) < NEEDS_MAX else steps.steps
     for number, step in steps.steps.items():
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
-        if was_interrupted or (step.outcome and step.outcome.error and (number in failed or step is last)):
+        if was_interrupted or (step.outcome and step.outcome.error and (number not in kept or step is last)):
             yield step
 
 

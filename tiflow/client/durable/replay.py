@@ -46,7 +46,8 @@ class Replay:
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         self._limited: dict[object, list[int]] = {}  #: the calls with `max_workers`, by function and options
         self._seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
-        self._read: set[int] = set()  #: steps whose outcome the function, or another step, has got
+        self._read: set[int] = set()  #: steps whose outcome the function has got
+        self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
     # ---- calls of tasks. `options` are `PoolOptions`, and `retry_on` is () if exceptions are not retried
 
@@ -57,7 +58,7 @@ class Replay:
         spec = self._next(CALL, function, args, kwargs)
         if spec.number not in self.ledger.steps:
             self._call_here(spec, function, options, retry_on, (args, kwargs))
-        self._read.update(self.ledger.steps[spec.number].spec.needs)
+        self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(spec.number).result()
 
     def _call_here(self, spec: StepSpec, function: Any, options: Mapping[str, Any], retry_on: Any, both: Any) -> None:
@@ -92,9 +93,9 @@ class Replay:
             before = tuple(earlier[-most:][:1]) if len(earlier) >= most else ()  # type: ignore[assignment]
             earlier.append(spec.number)
         if (known := self.ledger.steps.get(spec.number)) is not None:
-            self._read.update(known.spec.needs[: -len(before) or None])
+            self._inputs[spec.number] = known.spec.needs[: -len(before) or None]
         elif (dumped := self._dump(spec, (args, kwargs))) and (unsent := self._unsent_for(spec, function, options)):
-            self._read.update(dumped[1])
+            self._inputs[spec.number] = dumped[1]
             self._add(unsent, replace(spec, needs=dumped[1] + before), dumped[0], len(dumped[1]), retry_on)
             is_large = self._unsent_bytes > UNSENT_BYTES_MAX or self._unsent_needs > UNSENT_NEEDS_MAX
             if is_large or self._unsent_steps == BEGIN_MAX:
@@ -158,7 +159,7 @@ class Replay:
                 self.ledger.send(begin=(replace(spec, needs=dumped[1]),), outcome=failure)
             else:
                 self._start(spec, function, options, dumped[0])
-        self._read.update(self.ledger.steps[spec.number].spec.needs)
+        self._inputs[spec.number] = self.ledger.steps[spec.number].spec.needs
         return StepFuture(spec.number)
 
     def _start(self, spec: StepSpec, function: Any, options: Mapping[str, Any], pickled: bytes) -> None:
@@ -250,17 +251,21 @@ class Replay:
         if type(value) not in (type(None), bool, int, float, str, bytes):
             pickled, numbers = data.dump(value)
             value = data.load(pickled, lambda number: StepFuture(number).result()) if numbers else value
+        read = self._read.union(*self._inputs.values())
         for number, step in sorted(self.ledger.steps.items()):
-            if step.spec.kind in (CALL, JOB) and number not in self._read and self.failed(number):
+            if step.spec.kind in (CALL, JOB) and number not in read and self.failed(number):
                 StepFuture(number).result()
         return value
 
     def record_end(self, make: Callable[[], Outcome]) -> None:
-        """Record the outcome of the function, with the failures that a retry may repeat: those after which the
-        function has begun no step, so that nothing depends on them."""
+        """Record the outcome of the function, with the failures that a retry must keep: those that the function has
+        seen before it began another step, and their failed inputs."""
         ledger, count = self.ledger, self.ledger.count
-        free = (number for number in ledger.steps if self._seen.get(number, count) == count and self.failed(number))
-        needs = tuple(sorted(free)[:NEEDS_MAX])
+        kept = {number for number, seen_at in self._seen.items() if seen_at < count and self.failed(number)}
+        for number in reversed(self._inputs):
+            if number in kept:
+                kept.update(filter(self.failed, self._inputs[number]))
+        needs = tuple(sorted(kept)[:NEEDS_MAX])
         if (spec := ledger.next(END)).number not in ledger.steps:
             ledger.send(begin=(replace(spec, needs=needs),), outcome=make())
 
