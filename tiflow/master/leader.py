@@ -6,7 +6,6 @@ state, proposes the commands that are due, and dispatches what was committed. A 
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
-from contextlib import suppress
 from typing import Any
 
 import structlog
@@ -17,7 +16,6 @@ from tiflow.errors import (
     FailedPrecondition,
     Internal,
     NoSpace,
-    NotFound,
     OutcomeUnknown,
     Rejected,
     TiflowError,
