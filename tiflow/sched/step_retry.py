@@ -18,7 +18,7 @@ from tiflow.sched.projects import check_quotas
 from tiflow.sched.state import State
 from tiflow.sched.steps import end_of
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import NEEDS_MAX, Step
+from tiflow.spec.steps import Step
 
 
 def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
@@ -46,7 +46,7 @@ def repeated_steps(state: State, uid: int) -> Iterator[Step]:
     """Yield the steps of a job that a retry repeats."""
     steps, last = state.steps.of(uid), end_of(state, uid)
     has_raised = last and last.outcome and last.outcome.error
-    kept = set(last.spec.needs) if last and has_raised and len(last.spec.needs) < NEEDS_MAX else steps.steps
+    kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
     for number, step in steps.steps.items():
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
         if was_interrupted or (step.outcome and step.outcome.error and (number not in kept or step is last)):

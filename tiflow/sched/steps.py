@@ -227,7 +227,7 @@ def take_results(draft: Draft) -> None:
 def _outcomes(row: ResultRow) -> list[Outcome]:
     """A task records a large outcome itself, before it ends."""
     if row.outcome != "succeeded":
-        return [Outcome(error=row.error or row.outcome)] * (row.stop - row.start)
+        return [Outcome.of_error(row.error or row.outcome)] * (row.stop - row.start)
     lost = Outcome(error="its task has not recorded its result")
     return [Outcome(one) if isinstance(one, bytes) and one else lost for one in decode_results(row.results)]
 
@@ -243,7 +243,7 @@ def end_in_parent(draft: Draft, job: Job) -> None:
         end_step(draft, uid, number, last.outcome)
     elif not parent.closed:  # else a retry of the parent continues it
         error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
-        end_step(draft, uid, number, Outcome(error=error[: draft.state.limits.error_chars_max]))
+        end_step(draft, uid, number, Outcome.of_error(error))
 
 
 def end_of(state: State, uid: int) -> Step | None:

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta
 
-from tiflow.spec.model import DAY_MS, ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob, GroupSpec, JobSpec, Millis
+from tiflow.spec.model import Blob, GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
 CALL: Final = "call"
@@ -19,16 +19,19 @@ END: Final = "end"  #: the outcome of the function, unless the result of its tas
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
 TIMED_OUT: Final = "timed out"  #: the error of a wait for a signal that has not come
+# The next five are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
 NEEDS_MAX = 20_000  #: futures among the arguments of one call
+DATA_BYTES_MAX = 64 << 10
+ERROR_CHARS_MAX = 1_000
+WAIT_MS_MAX = 3_650 * 24 * 3_600_000
 BEGIN_MAX = 1_000  #: steps in one request
 REQUEST_BYTES_MAX = 2 << 20
-WAIT_MS_MAX = 3_650 * DAY_MS
 LINGER_MS_MAX = 2_000
 
 Number: TypeAlias = Annotated[int, Meta(ge=1, le=1 << 32)]
 Name: TypeAlias = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
-Data: TypeAlias = Annotated[bytes, Meta(max_length=INLINE_BYTES_MAX)] | Blob
+Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 
 
 class StepSpec(Record, frozen=True):
@@ -45,6 +48,11 @@ class StepSpec(Record, frozen=True):
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
 
+    @property
+    def is_full(self) -> bool:
+        """Whether `needs` can have no further step."""
+        return len(self.needs) == NEEDS_MAX
+
 
 class Outcome(Record, frozen=True):
     """How a step has ended."""
@@ -55,6 +63,10 @@ class Outcome(Record, frozen=True):
     #: and for errors that are no exceptions, such as a crash
     data: Data = b""
     error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)] = ""  #: "": it has succeeded
+
+    @classmethod
+    def of_error(cls, error: str) -> "Outcome":
+        return cls(error=error[:ERROR_CHARS_MAX])
 
 
 class Step(Record, frozen=True):
