@@ -79,6 +79,8 @@ class StepRequests:
 
     async def _answer(self, session: Session, placement: Placement, call: pb.StepCall) -> StepReply:
         request, uid = _decode(call.request), placement.uid
+        if placement.id not in self._machine.state.placements:  # its job may be gone, too
+            return _EXIT
         if not self._machine.state.jobs[placement.job_id].spec.durable:
             raise InvalidArgument(f"job {placement.job_id} is not durable")
         if request.begin or request.outcome:
@@ -128,6 +130,8 @@ class StepRequests:
 
     def _inputs(self, placement: Placement, index: int, after: int) -> StepReply:
         state = self._machine.state
+        if placement.id not in state.placements:
+            return _EXIT
         steps = state.steps.of(placement.uid).steps
         own = steps[state.groups[placement.uid, placement.group].steps[index]]
         numbers = (own.spec.number, *own.spec.needs)[after : after + PAGE_STEPS + 1]
