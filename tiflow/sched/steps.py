@@ -77,6 +77,8 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
     steps = [_add(draft, job.uid, one, attempt, group=spec.name, index=at) for at, one in enumerate(command.begin)]
     if command.has_failed:
+        if not all((needed := draft.step(job.uid, one)) and needed.outcome for one in steps[0].spec.needs):
+            raise FailedPrecondition(f"step {numbers[0]} of job {job.id} has run before a step that it needs")
         due_at_ms = state.now_ms + backoff_ms(spec.retry, job.uid, numbers[0], attempt, 1)
         draft.write_step(job.uid, replace(steps[0], met=len(steps[0].spec.needs)))
         draft.retries[(*key, 0)] = Retry(0, attempt, due_at_ms, failures=1, stop=1)
