@@ -98,9 +98,10 @@ integrations_test: $(INTEGRATIONS)/.installed  ## Test tiflow with Jupyter, Dask
 	    -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 .PHONY: sim
-sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage with N/5; prints how to repeat a failure
+sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage and durable jobs with N/5; prints how to repeat a failure
 	$(PY) -m tests.sim.raft $(N) $(SIM_ARGS)
 	$(PY) -m tests.sim.storage $$((($(N) + 4) / 5)) $(SIM_ARGS)
+	$(PY) -m tests.sim.durable $$((($(N) + 4) / 5)) $(SIM_ARGS)
 
 .PHONY: chaos
 chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2, mkfs.ext4, iptables, MariaDB)

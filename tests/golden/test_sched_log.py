@@ -37,6 +37,7 @@ from tiflow.sched.commands import (
     DeleteSchedule,
     DeleteSecret,
     DrainExecutor,
+    EndTimers,
     Entry,
     ExpireExecutor,
     ExpireJob,
@@ -51,6 +52,7 @@ from tiflow.sched.commands import (
     PruneJobs,
     PutSchedule,
     PutSecret,
+    RecordSteps,
     RegisterExecutor,
     RequireAuth,
     RerunLost,
@@ -60,6 +62,7 @@ from tiflow.sched.commands import (
     RevokeCertificates,
     RevokeToken,
     RewindSchedule,
+    SendSignal,
     SetFormat,
     SetHold,
     SetLimits,
@@ -68,6 +71,7 @@ from tiflow.sched.commands import (
     StartWorkers,
     StopWorkers,
     SubmitJob,
+    SuspendJob,
     TaskEvent,
     TaskEvents,
     TriggerSchedule,
@@ -78,7 +82,7 @@ from tiflow.sched.commands import (
     decode_entry,
     encode_entry,
 )
-from tiflow.sched.duties import due
+from tiflow.sched.duties import due, due_timers
 from tiflow.sched.limits import ClusterLimits
 from tiflow.sched.machine import Machine
 from tiflow.sched.model import (
@@ -132,6 +136,7 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.record import Record, check_format
+from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
 STORED = (
@@ -318,6 +323,7 @@ class Recorder:
         self.use_archive()
         self.use_tokens()
         self.use_follow_ups()
+        self.use_durable_jobs()
         self.propose(SetProject("large", data_bytes_max=1 << 40))
         self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
         for left_ms in (0, 7_000):
@@ -620,6 +626,47 @@ class Recorder:
         for name, project in (("missing", "default"), ("orphan", "gone")):
             self.propose(put := replace(self.schedule(name), spec=replace(spec, project=project), next_at_ms=1))
             self.propose(FireSchedule(put.name, state.revision, 1, 1, "", 0))
+
+    def use_durable_jobs(self) -> None:
+        """A job takes steps of each kind, waits, fails, is archived, and continues with its child."""
+        state, work = self.machine.state, Python("m:f", durable=True, modules=b"m")
+        master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
+        spec = JobSpec("durable", (master,), open=True)
+        self.propose(SubmitJob(spec, "durable", self.now_ms))
+        if "durable" not in state.jobs:  # an older format
+            return
+        self.propose(RegisterExecutor("uid-6", "boot", "e6", "h6:1", 9))
+        uid, on, own = state.jobs["durable"].uid, ("uid-6", state.revision), state.next_placement
+        self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
+        calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
+        three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
+        for command in (
+            RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value")),
+            RecordSteps(own, begin=tuple(calls[1:4]), group=three),
+            RecordSteps(own, 0, (replace(calls[4], needs=(1,)),), None, replace(master, name="f-5"), has_failed=True),
+            RecordSteps(own, begin=(StepSpec(6, JOB, "g"),), child=replace(spec, id="child")),
+            RecordSteps(own, begin=(StepSpec(7, SLEEP, wait_ms=100),)),
+            RecordSteps(own, begin=(StepSpec(8, SIGNAL, "go"),)),
+            SuspendJob(own, 8, 3),
+            SendSignal("durable", uid, "one", "go", b"\x01"),
+            SendSignal("durable", 0, "two", "go", b"\x02"),
+        ):
+            self.propose(command, command)
+        self.propose(SuspendJob(own, ANY, state.steps.of(uid).order))
+        self.propose(due_timers(state, self.now_ms) or EndTimers(()))
+        for index in (0, 1):
+            self.propose(PlaceTasks((Place(uid, "f-2", index, index + 1, 1, *on),)))
+            if index:
+                self.propose(RecordSteps(own + 2, index, outcome=Outcome(Blob("0" * 64, 1 << 20), "an error")))
+            ended = TaskEvent(own + 1 + index, index, index + 1, "succeeded", msgpack.encode([b"r"]))
+            self.propose(TaskEvents(*on, (ended,)))
+        self.propose(RecordSteps(own, begin=(StepSpec(9, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
+        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True),)))
+        cancels = [one for one in due(state, (), self.now_ms) if isinstance(one, CancelJob)]
+        parts = unarchive_commands(archive_of(state, job := state.jobs["durable"]), ())
+        self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)
+        self.propose(RetryTasks("durable", "again"), *cancels)
+        assert not any(state.jobs[id].closed for id in ("durable", "child"))
 
     def prune(self) -> None:
         """Prune jobs that ended some time ago."""

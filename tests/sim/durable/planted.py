@@ -1,1 +1,57 @@
-PLANTS = {}
+"""Planted bugs in durable jobs; see tests.sim.raft.planted."""
+
+from tests.sim.raft.planted import Edit, Plant
+from tiflow.client.durable import entry
+from tiflow.client.durable.ledger import Ledger
+from tiflow.client.durable.replay import Replay
+from tiflow.sched import jobs, snapshot, step_retry, steps, unarchive
+
+_KILLS = {"kill": 0.03}
+_RETRIES = {"retry": 0.06, "cancel": 0.004}
+PLANTS = {
+    "outcome-replaced": Plant(
+        (
+            Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),
+        ),
+        changes=_KILLS | {"repeat_request": 0.05},
+    ),
+    "begun-twice": Plant(
+        (Edit(steps, "record_steps", "not any(draft.step(job.uid, spec.number) for spec in command.begin)", "True"),),
+        changes={"reconnect": 0.02},
+    ),
+    "recorded-task-runs-again": Plant(
+        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS
+    ),
+    "attempt-repeated": Plant(
+        (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
+    ),
+    "retry-resets-attempts": Plant(
+        (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),), changes=_RETRIES
+    ),
+    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),)),
+    "suspended-too-late": Plant(
+        (Edit(steps, "suspend_job", "has_ended(draft.state, placement.uid, command.awaits, command.after)", "False"),),
+        changes={"pass_time": 0.1},
+    ),
+    "any-does-not-wake": Plant((Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}),
+    "signal-taken-twice": Plant((Edit(steps, "_begin", " and not one.is_taken", ""),), changes={"signal": 0.02}),
+    "signal-accepted-twice": Plant(
+        (Edit(steps, "send_signal", "command.token in steps.signals", "False"),), changes={"signal": 0.05}
+    ),
+    "ends-by-number": Plant(
+        (Edit(Replay, "in_order_of_ends", "ledger.steps[number].order", "number"),), changes=_KILLS
+    ),
+    "replay-not-compared": Plant((Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}),
+    "retry-repeats-handled-failures": Plant(
+        (Edit(Replay, "record_end", "seen_at < count", "False"),), changes=_RETRIES
+    ),
+    "retry-repeats-causes": Plant((Edit(Replay, "record_end", "if number in kept", "if False"),), changes=_RETRIES),
+    "cancel-after-retry": Plant((Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}),
+    "signals-not-unarchived": Plant(
+        (Edit(unarchive, "_parts", "steps.signals.values()", "()"),), changes=_RETRIES | {"archive": 0.1, "signal": 0.05}
+    ),
+    "snapshot-without-signals": Plant(
+        (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
+        changes={"snapshot": 0.02, "signal": 0.02},
+    ),
+}

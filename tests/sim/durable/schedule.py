@@ -41,19 +41,19 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
 
 def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     """Run a schedule, and return counts of what has happened. `changes` may set `RATES`. Raises Violation."""
-    rng = Random(seed)
-    rates = {name: (changes or {}).get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
+    rng, changes = Random(seed), changes or {}
+    rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
     with simulation(rng, trace) as world:
         faults, world.model.failure_rate = Faults(world), rng.choice((0, 0.1, 0.3))
         for number in range(rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
-            if rng.random() < 0.1:
+            if rng.random() < changes.get("strays", 0.1):
                 program.insert(rng.randint(0, len(program)), ["stray", rng.choice(programs.STRAYS)])
-            world.trace("program", "", str(program))
+            world.trace("program", *program)
             world.submit(f"job-{number}", program)
         for _ in range(steps):
             for name in rng.choices(list(rates), list(rates.values())) if rng.random() < sum(rates.values()) else ():
-                world.trace("fault", "", name)
+                world.trace("fault", name)
                 getattr(faults, name)()
             if not (world.step() or world.idle()) and all(job.done for job in world.state.jobs.values()):
                 break

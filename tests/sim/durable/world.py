@@ -58,7 +58,7 @@ class Session:
 
 class World:
     def __init__(self, rng: Random, trace: Trace, blobs: dict[Blob, bytes]) -> None:
-        self.rng, self.trace, self.clock = rng, trace or (lambda *event: None), Clock()
+        self.rng, self._trace, self.clock = rng, trace, Clock()
         self.machine, self.replica = Machine(), Machine()
         self.model = Model(rng, lambda: self.state, blobs)
         self.calls = {name: StepCalls() for name in EXECUTORS}
@@ -84,6 +84,10 @@ class World:
     def now_ms(self) -> int:
         return round(self.clock.now * 1_000)
 
+    def trace(self, event: str, *details: object) -> None:
+        if self._trace is not None:
+            self._trace(event, "", " ".join(f"{one!s:.400}" for one in details))
+
     # ---- the log
 
     def apply(self, command: c.AnyCommand) -> Reply:
@@ -91,7 +95,7 @@ class World:
         ended = list(self.state.finished)
         (reply,) = self.machine.apply(entry)
         self.replica.apply(entry)
-        self.trace("apply", "", f"{command!r:.300} {reply.error or ''}")
+        self.trace("apply", command, reply.error or "")
         if isinstance(reply.error, Internal):
             raise Violation(str(reply.error))
         check(self.state)
@@ -174,7 +178,7 @@ class World:
 
     def _run(self, process: Process) -> None:
         process.resume()
-        self.trace("run", "", f"{process} {process.end or process.at}")
+        self.trace("run", process, process.end or process.at)
         if process.end is None:
             self.on_boundary(process)
 
@@ -246,7 +250,8 @@ class World:
         active = [job for job in state.jobs.values() if not job.ended_at_ms]
         steps = [(job, step) for job in active for step in state.steps.of(job.uid).open_steps()]
         for job in active:
-            if state.groups[job.uid, MASTER_GROUP].awaits and not any(s.group for one, s in steps if one is job):
+            master, *others = state.groups_of(job)
+            if master.awaits and all(group.ended for group in others):
                 self.model.require(job.uid not in state.waiting, "a waiting job is queued", job.id)
         self.model.raise_violation()
         times = [step.due_at_ms for _, step in steps if step.due_at_ms] + [next_due_ms(state, self.now_ms)]
