@@ -1,0 +1,57 @@
+"""A durable job whose steps write their effects to a file, and return values that differ in each attempt."""
+
+import json
+import os
+import random
+import time
+from typing import Any
+
+import tiflow
+
+STEPS = 12  #: calls of `effect` in an `order`, with those of its child
+
+
+def note(path: str, **fields: Any) -> None:
+    with open(path, "a", encoding="utf-8") as file:
+        file.write(json.dumps(fields | {"pid": os.getpid()}) + "\n")
+
+
+@tiflow.task(retries=50, backoff=0.001)
+def effect(path: str, *inputs: Any, size: int = 0) -> list[Any]:
+    step, nonce = tiflow.current_step(), os.urandom(8).hex()
+    note(path, key=step.key, attempt=step.attempt, nonce=nonce, job=step.job_id, number=step.number)
+    time.sleep(random.random() * 0.02)  # so that kills hit steps
+    if random.random() < 0.05:
+        raise ConnectionError(nonce)
+    return [step.key, step.attempt, nonce, "x" * size]
+
+
+@tiflow.job
+def parcel(path: str, first: list[Any]) -> list[Any]:
+    return [effect(path, first), effect.submit(path, first)]
+
+
+@tiflow.job
+def order(path: str) -> tuple[list[Any], list[Any]]:
+    """Return the values of all steps, and the signals. Each replay notes the values that it sees."""
+    values = []
+
+    def see(*new: list[Any]) -> None:
+        for value in new:
+            note(path, seen=value[:3])
+            values.append(value[:3])
+
+    try:
+        see(first := effect(path))
+        futures = effect.map([path] * 3, [first] * 3)
+        futures += [effect.submit(path, futures, size=1_000), effect.submit(path, size=100_000)]
+        child: Any = parcel.submit(path, first)
+        for future in tiflow.as_completed(futures):
+            see(future.result())
+        see(effect(path, values))  # the job fails if a replay sees another order
+        signals = [tiflow.wait_for_signal("go") for _ in range(3)]
+        tiflow.sleep(0.1)
+        see(*child.result(), effect(path, futures[-1]), effect(path, signals))
+    finally:
+        see(effect(path, len(values)))
+    return values, signals

@@ -1,0 +1,125 @@
+"""Simulations of durable jobs with fixed seeds. `make sim` runs new ones."""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from itertools import count
+from random import Random
+
+import pytest
+from msgspec import msgpack
+
+from tests.sim.durable.faults import Faults
+from tests.sim.durable.planted import PLANTS
+from tests.sim.durable.programs import STRAYS
+from tests.sim.durable.schedule import run, simulation
+from tests.sim.durable.world import Session
+from tests.sim.raft.runner import Task
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.commands import CancelJob, DeleteJob, TaskEvent, TaskEvents
+from tiflow.spec import model, steps
+
+PLANTED_STEPS = 400
+ORDER = [
+    ["call", {}, [], 0],
+    ["submit", {}, [], 300],
+    ["submit", {}, [0], 0],
+    ["child", [["call", {}, [], 0]], [0]],
+    ["attempt", [["signal", "a", None], ["fail"]], [["call", {}, [0], 0]], [["sleep", 5]], False],
+    ["as_completed", None, []],
+]
+
+
+def test_schedules_make_progress_and_violate_no_invariant():
+    counts = sum(map(run, range(15)), Counter())
+
+    for what in ("repeated effects", "suspended", "signal ended", "job ended", "failures repeated", "unarchived"):
+        assert counts[what] >= 5, counts
+    assert counts["finished"] >= 15, counts
+
+
+@pytest.mark.parametrize("fault", ["kill", "lose_executor", "change_leader"])
+def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
+    """Each run is the same up to its fault."""
+    hit = set()
+    for target in count():
+        with simulation(Random(0)) as world:
+            passed = []
+
+            def on_boundary(process, target=target, passed=passed, world=world):
+                passed.append(process.at)
+                if len(passed) == target + 1:
+                    hit.add(process.at)
+                    getattr(Faults(world), fault)(process)
+
+            world.on_boundary = on_boundary
+            world.submit("order", ORDER)
+            world.settle()
+            assert all(job.done for job in world.state.jobs.values()), target
+            assert world.model.counts["effects"] == 5, target
+            assert world.model.counts["repeated effects"] <= {"kill": 1, "change_leader": 0}.get(fault, 5), target
+        if len(passed) <= target:
+            break
+
+    assert len(hit) == 7, hit
+    assert target > 50
+
+
+@pytest.mark.parametrize("how", STRAYS)
+def test_a_replay_that_differs_fails_the_job_and_changes_no_step(how):
+    with simulation(Random(0)) as world:
+        world.submit("stray", [["call", {}, [], 0], ["stray", how]])
+        world.settle()
+
+        assert "the replay differs: step 2 was call act at programs.py:" in world.state.jobs["stray"].failure
+        assert list(world.state.steps.of(world.roots[0]).steps) == [1, 2, 3]
+
+
+def test_a_request_whose_job_is_deleted_before_it_is_served_ends_its_process():
+    with simulation(Random(0)) as world:
+        world.submit("gone", [["sleep", 5]])
+        while not world.state.placements:
+            world.step()
+        (placement,), session = world.state.placements.values(), Session(world.processes[0].placement.executor)
+
+        world.requests.take(session, [pb.StepCall(placement=placement.id, request=b"\x80")])
+        world.apply(CancelJob("gone"))
+        world.apply(TaskEvents(session.name, placement.incarnation, (TaskEvent(placement.id, 0, 1, "canceled"),)))
+        world.apply(DeleteJob("gone"))
+        world.loop.turn()
+
+        assert msgpack.decode(session.replies[0].reply, type=steps.StepReply).must_exit
+
+
+def test_the_format_has_room_for_what_processes_send():
+    assert model.INLINE_BYTES_MAX <= steps.DATA_BYTES_MAX
+    assert model.ERROR_CHARS_MAX <= steps.ERROR_CHARS_MAX
+
+
+@pytest.mark.parametrize("name", PLANTS)
+def test_a_planted_bug_is_found(name):
+    """A change of the code can make seeds useless; this finds new ones:
+    `python -m tests.sim.durable --planted NAME --base 0 --steps 400`."""
+    for seed in PLANTS[name].seeds:
+        task = Task(seed, PLANTED_STEPS, name, name, "durable")
+        try:
+            task.run()
+        except AssertionError:  # a Violation, or one of `sched.checks`
+            break
+    else:
+        pytest.fail("none of its seeds finds the bug")
+
+    task._replace(bug=None).run()
+
+
+def test_a_seed_gives_the_same_schedule_in_every_process(popen):
+    """Even with another hash seed, and after other schedules."""
+    script = "from tests.sim.durable.schedule import run; run(2, trace=print)"
+    process = popen([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": "1"}, stdout=subprocess.PIPE)
+    events = []
+
+    run(2, trace=lambda *event: events.append(" ".join(event) + "\n"))
+
+    assert process.communicate()[0].decode().splitlines() == "".join(events).splitlines()
+    assert len(events) > 100
