@@ -91,6 +91,7 @@ class Model:
     def check_request(self, process: Process, data: bytes) -> None:
         request, job = msgpack.decode(data, type=StepRequest), self.jobs[process.uid]
         self.require(not (process.has_strayed and request.begin), "a replay that differs begins a step", process)
+        self.counts["calls moved to a task"] += request.has_failed
         if request.begin and request.begin[0].kind == END:
             job.known_at_end = max(job.known_at_end, request.after)
 

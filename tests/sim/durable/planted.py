@@ -24,6 +24,7 @@ PLANTS = {
     ),
     "attempt-repeated": Plant(
         (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
+        changes={"failures": 0.5},
     ),
     "retry-resets-attempts": Plant(
         (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),), changes=_RETRIES

@@ -44,7 +44,7 @@ def run(seed, *, changes=None, steps=STEPS, trace=None) -> Counter[str]:
     rng, changes = Random(seed), changes or {}
     rates = {name: changes.get(name, most * rng.choice((0, 0.3, 1))) for name, most in RATES.items()}
     with simulation(rng, trace) as world:
-        faults, world.model.failure_rate = Faults(world), rng.choice((0, 0.1, 0.3))
+        faults, world.model.failure_rate = Faults(world), changes.get("failures", rng.choice((0, 0.1, 0.3)))
         for number in range(rng.randint(1, 3)):
             program = programs.draw(rng, rng.randint(3, 12))
             if rng.random() < changes.get("strays", 0.1):
