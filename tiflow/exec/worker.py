@@ -228,7 +228,8 @@ class Worker:
     def receive(self) -> bytes:
         """Return the next message of the agent; b"": there are no more."""
         head = self._stream.read(LENGTH.size)
-        return self._stream.read(LENGTH.unpack(head)[0]) if len(head) == LENGTH.size else b""
+        size = LENGTH.unpack(head)[0] if len(head) == LENGTH.size else 0
+        return body if len(body := self._stream.read(size)) == size else b""
 
     def ask(self, request: bytes) -> bytes:
         """See `running.Process`."""
@@ -236,9 +237,12 @@ class Worker:
             raise RuntimeError("a child process of a durable job cannot take steps")
         self._streams.flush()  # the process may not get any further
         data = memoryview(ASK + LENGTH.pack(len(request)) + request)
-        while data:
-            data = data[os.write(self._fd, data) :]
-        return self.receive() or self.leave()
+        with suppress(ConnectionError):  # the agent has died; the function must not handle that
+            while data:
+                data = data[os.write(self._fd, data) :]
+            if reply := self.receive():
+                return reply
+        self.leave()
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""

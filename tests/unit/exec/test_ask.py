@@ -1,0 +1,38 @@
+"""The function of a durable job must never see that its executor has died: it would undo its work."""
+
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tiflow.exec.worker import LENGTH
+
+SCRIPT = """
+import mmap, sys
+from tiflow.exec import worker
+process = worker.Worker(int(sys.argv[1]), mmap.mmap(-1, worker.SHARED_BYTES), worker.Settings(sys.argv[2], 1, 1))
+try:
+    process.ask(b"request")
+finally:
+    open(sys.argv[2] + "/finally", "w")
+"""
+
+
+@pytest.mark.parametrize("when", ["before the request", "before it has read it", "in the reply"])
+def test_a_process_leaves_if_its_agent_dies(popen, tmp_path: Path, when: str):
+    agent, theirs = socket.socketpair()
+    with agent, theirs:
+        if when == "before the request":
+            agent.close()
+        argv = [sys.executable, "-c", SCRIPT, str(theirs.fileno()), str(tmp_path)]
+        process: subprocess.Popen[bytes] = popen(argv, pass_fds=[theirs.fileno()])
+        theirs.close()
+        if when != "before the request":
+            assert agent.recv(100, socket.MSG_PEEK if when == "before it has read it" else 0)
+        if when == "in the reply":
+            agent.sendall(LENGTH.pack(100) + b"half")
+
+    assert process.wait() == 0
+    assert not (tmp_path / "finally").exists()
