@@ -1,9 +1,9 @@
 """The arguments and outcomes of steps as bytes. Large ones are blobs."""
 
-import os
 import pickle
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -116,8 +116,9 @@ class Store:
     def read(self, data: Data) -> Any:
         if isinstance(data, bytes):
             return data
-        if self._blob_dir and os.path.exists(f"{self._blob_dir}/{data.sha256}"):
-            return packing.read_file(self._blob_dir, data)
+        if self._blob_dir:
+            with suppress(OSError):  # the function would take it for the exception of a step
+                return packing.read_file(self._blob_dir, data)
         return self._with_retries(partial(_download, self._project, data))
 
     def outcome(self, encoded: bytes) -> Outcome:
