@@ -57,7 +57,11 @@ class Model:
 
     def effect(self, process: Process, step: CurrentStep) -> tuple[tuple[int, ...], bool]:
         """Return a new value, and whether the step fails."""
-        job, number, placement = self.jobs[process.uid], step.number, self._state().placements.get(process.placement.id)
+        job, number, placement = (
+            self.jobs[process.uid],
+            step.number,
+            self._state().placements.get(process.placement.id),
+        )
         self.require((number, step.attempt) not in job.effects, "two effects in one attempt", process, step)
         owner = self._keys.setdefault(step.key, (process.uid, number))
         self.require(owner == (process.uid, number), "two steps have one key", step, owner)

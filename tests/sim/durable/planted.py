@@ -10,49 +10,72 @@ _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}
 PLANTS = {
     "outcome-replaced": Plant(
-        (
-            Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),
-        ),
+        (Edit(steps, "end_step", "step is None or step.outcome is not None", "step is None"),),
         changes=_KILLS | {"repeat_request": 0.05},
+        seeds=(0, 1),
     ),
     "begun-twice": Plant(
         (Edit(steps, "record_steps", "not any(draft.step(job.uid, spec.number) for spec in command.begin)", "True"),),
         changes={"reconnect": 0.02},
+        seeds=(0, 1),
     ),
     "recorded-task-runs-again": Plant(
-        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS
+        (Edit(entry, "_run_step", "known and known[0].outcome is not None", "False"),), changes=_KILLS, seeds=(7, 12)
     ),
     "attempt-repeated": Plant(
         (Edit(steps, "_begin_tasks", "master_attempt if command.has_failed else ", ""),),
         changes={"failures": 0.5},
+        seeds=(2, 3),
     ),
     "retry-resets-attempts": Plant(
-        (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),), changes=_RETRIES
+        (Edit(step_retry, "_continue", "removed_attempt=attempt", "removed_attempt=0"),),
+        changes=_RETRIES,
+        seeds=(4, 6),
     ),
-    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),)),
+    "needs-ignored": Plant((Edit(steps, "_release", "met < len(needs) or ", ""),), seeds=(2, 3)),
     "suspended-too-late": Plant(
-        (Edit(steps, "suspend_job", "has_ended(draft.state, placement.uid, command.awaits, command.after)", "False"),),
+        (
+            Edit(
+                steps, "suspend_job", "has_ended(draft.state, placement.uid, command.awaits, command.after)", "False"
+            ),
+        ),
         changes={"pass_time": 0.1},
+        seeds=(2, 12),
     ),
-    "any-does-not-wake": Plant((Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}),
-    "signal-taken-twice": Plant((Edit(steps, "_begin", " and not one.is_taken", ""),), changes={"signal": 0.02}),
+    "any-does-not-wake": Plant(
+        (Edit(steps, "end_step", "(ANY, number)", "(number,)"),), changes={"pass_time": 0.1}, seeds=(10, 11)
+    ),
+    "signal-taken-twice": Plant(
+        (Edit(steps, "_begin", " and not one.is_taken", ""),), changes={"signal": 0.02}, seeds=(9, 10)
+    ),
     "signal-accepted-twice": Plant(
-        (Edit(steps, "send_signal", "command.token in steps.signals", "False"),), changes={"signal": 0.05}
+        (Edit(steps, "send_signal", "command.token in steps.signals", "False"),),
+        changes={"signal": 0.05},
+        seeds=(8, 109),
     ),
     "ends-by-number": Plant(
-        (Edit(Replay, "in_order_of_ends", "ledger.steps[number].order", "number"),), changes=_KILLS
+        (Edit(Replay, "in_order_of_ends", "ledger.steps[number].order", "number"),), changes=_KILLS, seeds=(0, 9)
     ),
-    "replay-not-compared": Plant((Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}),
+    "replay-not-compared": Plant(
+        (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0, 2)
+    ),
     "retry-repeats-handled-failures": Plant(
-        (Edit(Replay, "record_end", "seen_at < count", "False"),), changes=_RETRIES
+        (Edit(Replay, "record_end", "seen_at < count", "False"),), changes=_RETRIES, seeds=(37, 38)
     ),
-    "retry-repeats-causes": Plant((Edit(Replay, "record_end", "if number in kept", "if False"),), changes=_RETRIES),
-    "cancel-after-retry": Plant((Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}),
+    "retry-repeats-causes": Plant(
+        (Edit(Replay, "record_end", "if number in kept", "if False"),), changes=_RETRIES, seeds=(15, 63)
+    ),
+    "cancel-after-retry": Plant(
+        (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(10, 21)
+    ),
     "signals-not-unarchived": Plant(
-        (Edit(unarchive, "_parts", "steps.signals.values()", "()"),), changes=_RETRIES | {"archive": 0.1, "signal": 0.05}
+        (Edit(unarchive, "_parts", "steps.signals.values()", "()"),),
+        changes=_RETRIES | {"archive": 0.1, "signal": 0.05},
+        seeds=(0, 15),
     ),
     "snapshot-without-signals": Plant(
         (Edit(snapshot, "_load_signals", "state.steps.write_signal(uid, signal)", "pass"),),
         changes={"snapshot": 0.02, "signal": 0.02},
+        seeds=(0, 1),
     ),
 }
