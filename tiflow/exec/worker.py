@@ -242,7 +242,7 @@ class Worker:
                 data = data[os.write(self._fd, data) :]
             if reply := self.receive():
                 return reply
-        self.leave()
+        return self.leave()
 
     def leave(self, error: str = "") -> Never:
         """See `running.Process`."""

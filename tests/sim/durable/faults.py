@@ -50,17 +50,17 @@ class Faults:
         if self._world.processes:
             (process or self._rng.choice(self._world.processes)).kill()
 
-    def lose_executor(self, process: Process | None = None) -> None:
+    def lose_executor(self) -> None:
         """Its processes die, or go on for a while."""
-        world, name = self._world, process.placement.executor if process else self._rng.choice(EXECUTORS)
+        world, name = self._world, self._rng.choice(EXECUTORS)
         world.apply(c.ExpireExecutor(name, world.state.executors[name].incarnation, "its lease expired"))
         for one in world.processes if self._rng.random() < 0.5 else ():
             if one.placement.executor == name:
                 one.kill()
         world.register(name)
 
-    def reconnect(self, process: Process | None = None) -> None:
-        self._world.connect(process.placement.executor if process else self._rng.choice(EXECUTORS))
+    def reconnect(self) -> None:
+        self._world.connect(self._rng.choice(EXECUTORS))
 
     def change_leader(self, process: Process | None = None) -> None:
         """Some of the proposed commands are committed. The replica leads from now on."""

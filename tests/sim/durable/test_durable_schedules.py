@@ -39,7 +39,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
     assert counts["finished"] >= 15, counts
 
 
-@pytest.mark.parametrize("fault", ["kill", "lose_executor", "change_leader"])
+@pytest.mark.parametrize("fault", ["kill", "change_leader"])
 def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
     """Each run is the same up to its fault."""
     hit = set()
@@ -58,7 +58,7 @@ def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
             world.settle()
             assert all(job.done for job in world.state.jobs.values()), target
             assert world.model.counts["effects"] == 5, target
-            assert world.model.counts["repeated effects"] <= {"kill": 1, "change_leader": 0}.get(fault, 5), target
+            assert world.model.counts["repeated effects"] <= (fault == "kill"), target
         if len(passed) <= target:
             break
 

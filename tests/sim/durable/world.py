@@ -266,16 +266,15 @@ class World:
 
     def settle(self) -> None:
         """Run without faults until all jobs have ended."""
-        has_waited = False
+        waited_at = 0  # a revision
         for _ in range(SETTLE_EVENTS_MAX):
             if self.step() or self.idle():
-                has_waited = False
-            elif not (active := [job.id for job in self.state.jobs.values() if not job.ended_at_ms]):
+                continue
+            if not (active := [job.id for job in self.state.jobs.values() if not job.ended_at_ms]):
                 return self.compare_replica()
-            elif has_waited:
+            if waited_at == self.state.revision:
                 raise Violation(f"jobs are stuck: {active}")
-            else:
-                self.clock.now, has_waited = self.clock.now + EXCLUDED_S, True
+            self.clock.now, waited_at = self.clock.now + EXCLUDED_S, self.state.revision
         raise Violation("jobs are busy without an end")
 
     def close(self) -> None:
