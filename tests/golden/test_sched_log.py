@@ -629,7 +629,7 @@ class Recorder:
 
     def use_durable_jobs(self) -> None:
         """A job takes steps of each kind, waits, fails, is archived, and continues with its child."""
-        state, work = self.machine.state, Python("m:f", durable=True, modules=b"m")
+        state, work = self.machine.state, Python("m:f", durable=True, code=b"m")
         master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
         spec = JobSpec("durable", (master,), open=True)
         self.propose(SubmitJob(spec, "durable", self.now_ms))
