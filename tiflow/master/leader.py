@@ -6,7 +6,6 @@ state, proposes the commands that are due, and dispatches what was committed. A 
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
-from contextlib import suppress
 from typing import Any
 
 import structlog
@@ -17,7 +16,6 @@ from tiflow.errors import (
     FailedPrecondition,
     Internal,
     NoSpace,
-    NotFound,
     OutcomeUnknown,
     Rejected,
     TiflowError,
@@ -290,8 +288,7 @@ class Leader:
             if reason := await self._proposer.propose_internal(command):
                 log.info("job_failed", uid=command.uid, reason=reason)
         elif isinstance(command, CancelJob):
-            with suppress(NotFound):  # it has ended and was deleted meanwhile
-                await self._proposer.propose_internal(command)
+            await self._proposer.propose_internal(command)
         else:
             raise AssertionError(f"unknown duty {command!r}")
 

@@ -77,6 +77,8 @@ def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, 
     draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
     steps = [_add(draft, job.uid, one, attempt, group=spec.name, index=at) for at, one in enumerate(command.begin)]
     if command.has_failed:
+        if not all((needed := draft.step(job.uid, one)) and needed.outcome for one in steps[0].spec.needs):
+            raise FailedPrecondition(f"step {numbers[0]} of job {job.id} has run before a step that it needs")
         due_at_ms = state.now_ms + backoff_ms(spec.retry, job.uid, numbers[0], attempt, 1)
         draft.write_step(job.uid, replace(steps[0], met=len(steps[0].spec.needs)))
         draft.retries[(*key, 0)] = Retry(0, attempt, due_at_ms, failures=1, stop=1)
@@ -227,7 +229,7 @@ def take_results(draft: Draft) -> None:
 def _outcomes(row: ResultRow) -> list[Outcome]:
     """A task records a large outcome itself, before it ends."""
     if row.outcome != "succeeded":
-        return [Outcome(error=row.error or row.outcome)] * (row.stop - row.start)
+        return [Outcome.of_error(row.error or row.outcome)] * (row.stop - row.start)
     lost = Outcome(error="its task has not recorded its result")
     return [Outcome(one) if isinstance(one, bytes) and one else lost for one in decode_results(row.results)]
 
@@ -243,7 +245,7 @@ def end_in_parent(draft: Draft, job: Job) -> None:
         end_step(draft, uid, number, last.outcome)
     elif not parent.closed:  # else a retry of the parent continues it
         error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
-        end_step(draft, uid, number, Outcome(error=error[: draft.state.limits.error_chars_max]))
+        end_step(draft, uid, number, Outcome.of_error(error))
 
 
 def end_of(state: State, uid: int) -> Step | None:
