@@ -191,6 +191,12 @@ def test_a_failure_that_nothing_reads_fails_the_job(log: Path, tmp_path: Path):
         result(lambda: wait_for.options(timeout=0.1, retries=0)(tmp_path / "gate"))
 
 
+def test_a_call_that_was_submitted_runs_although_the_function_raises(log: Path):
+    with pytest.raises(ZeroDivisionError):
+        result(lambda: note.submit(log, "clean-up") and 1 / 0)
+    assert names(log) == ["clean-up"]
+
+
 def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Client, log: Path, tmp_path: Path):
     def parent():
         try:

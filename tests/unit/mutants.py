@@ -80,11 +80,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan.py", "self._rotate_projects(sorted(by_project)) if", "sorted(by_project) if"),
     ("plan.py", "min(share, self._quota(name))", "share"),
     ("tasks.py", "if 0 < project.slots_max < has:", "if False:"),
-    ("projects.py", "usage.jobs >= project.jobs_max", "usage.jobs > project.jobs_max"),
+    ("projects.py", "follow_ups) >= project.jobs_max", "follow_ups) > project.jobs_max"),
     ("projects.py", "usage.waiting + tasks > project.tasks_max", "tasks > project.tasks_max"),
     ("projects.py", "if live and command.name != DEFAULT_PROJECT:", "if False:"),
     ("jobs.py", "    check_quotas(state, spec)\n", ""),
-    ("state.py", "jobs=_is_active(job) - _is_active(old)", "jobs=not old"),
+    ("state.py", "job, _is_active(job) - _is_active(old)", "job, not old"),
     # the total size of specs
     ("jobs.py", '    check_specs(state, f"job {job_id}", spec_bytes)\n', ""),
     ("pools.py", "    check_specs(state,", "    (lambda *_: None)(state,"),

@@ -45,6 +45,7 @@ def _run_job(
         except BaseException as error:  # noqa: BLE001  whatever the user raises
             replay.ledger.check_complete(describe(error)[:300])
             encoded = calls.failure(error, attempt.mask)
+            replay.finish_calls()
             replay.record_end(lambda: store.outcome(encoded))
             raise _failed(encoded) from None
         if item.is_child or len(result) > RESULT_INLINE_BYTES_MAX:  # which would be on this executor only

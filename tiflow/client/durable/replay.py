@@ -257,6 +257,11 @@ class Replay:
                 StepFuture(number).result()
         return value
 
+    def finish_calls(self) -> None:
+        """Wait for the calls of a function that has raised an exception. Some may be there to clean up."""
+        self.flush()
+        self.wait_for_all([one for one in self.ledger.running() if self.ledger.steps[one].spec.kind == CALL])
+
     def record_end(self, make: Callable[[], Outcome]) -> None:
         """Record the outcome of the function, with the failures that a retry must keep: those that the function has
         seen before it began another step, and their failed inputs."""
