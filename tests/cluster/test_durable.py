@@ -2,11 +2,14 @@
 
 import asyncio
 import concurrent.futures
+import functools
 import importlib
 import os
+import socket
 import subprocess
 import sys
 import time
+import urllib.error
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +17,7 @@ import pytest
 
 import tiflow
 from tests.cluster.harness import REPOSITORY, SLOWDOWN, Cluster, eventually
-from tests.cluster.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, run, same, wait_for
+from tests.cluster.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
 
 LONG_S = 60 * SLOWDOWN
 
@@ -41,10 +44,6 @@ def result(function, *args):
 
 def suspended(job: tiflow.JobHandle, reason: str) -> None:
     eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.groups[0].running, within_s=30)
-
-
-def replay() -> None:
-    tiflow.sleep(0.25)  # longer than a process lingers
 
 
 def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_steps(client: tiflow.Client, log: Path):
@@ -263,6 +262,65 @@ def test_a_job_keeps_its_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     job.signal("go")
 
     assert job.result(timeout_s=LONG_S) == 1
+
+
+def test_a_job_gets_a_module_that_was_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "reloaded.py").write_text("def price(): return 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module("reloaded")
+    assert result(module.price) == 1
+    (tmp_path / "reloaded.py").write_text("def price(): return 20")
+    assert result(importlib.reload(module).price) == 20
+    del sys.modules["reloaded"]
+
+
+def test_steps_get_closures_as_they_were_and_a_replay_compares_them(tmp_path: Path):
+    def squares():
+        square, futures = tiflow.task(lambda: number * number), []
+        for number in range(3):  # noqa: B007
+            futures += [square.submit()]
+        return futures
+
+    def unsteady():
+        tiflow.task(functools.partial(str, time.time()))()
+        replay()
+
+    assert result(squares) == [0, 1, 4]
+    with pytest.raises(tiflow.TaskFailed, match="other arguments"):
+        result(unsteady)
+
+
+def test_a_job_can_catch_a_taken_id_and_an_exception_that_has_a_connection():
+    def refuse():
+        raise urllib.error.HTTPError("http://127.0.0.1/", 503, "busy", None, socket.socket().makefile("rb"))
+
+    def job():
+        children = [run.options(id="only-once").submit(int) for _ in range(2)]
+        return children[0], type(children[1].exception()), tiflow.task(refuse).submit().exception().code
+
+    assert result(job) == (0, tiflow.AlreadyExists, 503)
+
+
+def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tiflow.Client, log: Path, tmp_path: Path):
+    alarm = tiflow.job(lambda event: event["error"])
+    job = run.options(on_failure=alarm).submit(lambda: fail_unless.submit(log, "down", tmp_path / "gate").result(30))
+    assert job.wait().state == "Failed"
+    assert client.result(job.info().follow_up.id) == "LookupError: down"
+    began_at_ms = job.steps().steps[1].began_at_ms
+    (tmp_path / "gate").touch()
+    job.retry()
+
+    assert job.result(timeout_s=LONG_S) == "down"
+    assert job.steps().steps[1].began_at_ms > began_at_ms
+
+
+def test_a_job_that_defines_a_class_is_refused():
+    def job():
+        class Declined(Exception):
+            pass
+
+    with pytest.raises(TypeError, match="cannot define a class"):
+        tiflow.job(job)
 
 
 def in_a_thread():

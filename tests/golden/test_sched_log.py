@@ -641,7 +641,7 @@ class Recorder:
         calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
         three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
         for command in (
-            RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value")),
+            RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
             RecordSteps(own, begin=tuple(calls[1:4]), group=three),
             RecordSteps(own, 0, (replace(calls[4], needs=(1,)),), None, replace(master, name="f-5"), has_failed=True),
             RecordSteps(own, begin=(StepSpec(6, JOB, "g"),), child=replace(spec, id="child")),

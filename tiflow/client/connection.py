@@ -29,6 +29,7 @@ from tiflow.client.task import Arguments
 from tiflow.client.unread import Unread
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.own_task import own_task
+from tiflow.spec.python import running
 from tiflow.systems import after_fork
 from tiflow.values import parse_address
 
@@ -216,6 +217,8 @@ def current() -> Cluster:
 
 def put(value: T, *, project: str = "") -> Handle[T]:
     """Store a value in the current cluster, as `Client.put` does."""
+    if running.job is not None:
+        raise FailedPrecondition("a durable job has no handles; return the value from a task, and pass its future")
     return current().client.put(value, project=project)
 
 

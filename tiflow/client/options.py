@@ -288,7 +288,7 @@ def _follow_up(name: str, value: Any, priority: int) -> JobSpec | None:
     elif isinstance(value, Mapping):
         value = dict(value)
     elif not isinstance(value := _text(value), str):
-        raise InvalidArgument(f"{name} = {value!r:.80}: must be a URL, a command as a list, or a job")
+        raise InvalidArgument(f"{name} = {value!r:.80}: must be a URL, a command as a list, a job file or a JobSpec")
     return parse_follow_up(value, name, Path.cwd(), priority)
 
 

@@ -45,6 +45,7 @@ class Batch(Struct, array_like=True, frozen=True):
     reserve_bytes: int = 0  #: see `Assignment`
     failures: int = 0  #: see `Assignment`
     project: str = ""
+    job_key: str = ""  #: see `Assignment`
 
     def mask(self, text: str) -> str:
         """Mask the secrets in an error here, because it may reach the masters without the agent (`salvage`)."""
@@ -104,7 +105,9 @@ class Functions:
         else:
             function = self._find(work.function)
         mask = batch.mask if batch.spec.secrets else None
-        attempt = Attempt(batch.spec, batch.attempt, batch.failures, batch.project, batch.blob_dir, mask)
+        attempt = Attempt(
+            batch.spec, batch.attempt, batch.failures, batch.job_key, batch.project, batch.blob_dir, mask
+        )
         return (self._found.get(DURABLE) or self._find(DURABLE)), (self._process, attempt, function, item)
 
     def _load(self, work: Python, pickled: bytes, main: bytes) -> Callable[..., Any]:

@@ -158,6 +158,7 @@ class WorkerProcess:
                 assignment.reserve_bytes,
                 assignment.failures,
                 assignment.project,
+                assignment.job_key,
             )
         )
         self._send(body)

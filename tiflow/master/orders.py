@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
+from hashlib import sha256
 from typing import Any, TypeAlias
 
 import structlog
@@ -260,6 +261,8 @@ def assignment(
         failures=placement.failures,
         project=job.spec.project,
     )
+    if job.spec.durable:
+        message.job_key = sha256(f"{job.id} {job.submitted_at_ms} {job.token}".encode()).hexdigest()[:16]
     if placement.attempt == 1 and is_small(spec):
         message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
     if spec.secrets:

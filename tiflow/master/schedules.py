@@ -77,6 +77,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         on_failure=kind_of(schedule.spec.on_failure),
         on_success=kind_of(schedule.spec.on_success),
         follow_up=schedule.follow_up.id if schedule.follow_up else "",
+        function=getattr(schedule.spec.groups[0].work, "function", "") if schedule.spec.durable else "",
         version=schedule.spec.labels.get("version", "") if schedule.spec.durable else "",
     )
 
@@ -95,7 +96,7 @@ def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
     if spec.project == DEFAULT_PROJECT:
         spec = replace(spec, project=schedule.spec.project)
     # an alarm that was given as an option must not vanish with the next version of the job file
-    old = schedule.spec
+    old = spec if spec.durable else schedule.spec
     spec = replace(spec, on_failure=spec.on_failure or old.on_failure, on_success=spec.on_success or old.on_success)
     settings = {
         key: getattr(schedule if getattr(request, key) is None else request, key)

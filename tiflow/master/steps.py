@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
+from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
 from tiflow.master.access.share import check_share_without_caller
 from tiflow.master.proposer import Proposer
 from tiflow.master.session import Session
@@ -71,7 +71,8 @@ class StepRequests:
                 except NoSpace:
                     await asyncio.sleep(NO_SPACE_PAUSE_S)
         except Rejected as error:
-            _send(session, call, StepReply(error=str(error), is_full=isinstance(error, ResourceExhausted)))
+            is_full, is_taken = isinstance(error, ResourceExhausted), isinstance(error, AlreadyExists)
+            _send(session, call, StepReply(error=str(error), is_full=is_full, is_taken=is_taken))
         except TiflowError:
             session.close()  # the executor repeats its requests in the next one
         finally:
@@ -115,6 +116,7 @@ class StepRequests:
             group and replace(group, retry=group.retry.with_defaults(self.retry)),
             request.has_failed,
             child and self._completed(child, state.jobs[placement.job_id].spec),
+            run_ms=request.run_ms,
         )
 
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:

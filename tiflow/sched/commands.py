@@ -599,6 +599,7 @@ class RecordSteps(Record, frozen=True, tag=55):
     has_failed: bool = False
     child: JobSpec | None = None
     spec_bytes: int = 0
+    run_ms: Millis = 0
 
 
 class SuspendJob(Record, frozen=True, tag=56):

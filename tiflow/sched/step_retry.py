@@ -4,6 +4,7 @@ Outcomes stay, except for failures on which no later step depends: the function 
 These steps and the calls that were interrupted are deleted, so that the replay begins them again.
 """
 
+import math
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from tiflow.sched.projects import check_quotas
 from tiflow.sched.state import State
 from tiflow.sched.steps import end_of
 from tiflow.spec.model import MASTER_GROUP
-from tiflow.spec.steps import Step
+from tiflow.spec.steps import SLEEP, TIMEOUT, Step
 
 
 def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
@@ -47,9 +48,17 @@ def repeated_steps(state: State, uid: int) -> Iterator[Step]:
     steps, last = state.steps.of(uid), end_of(state, uid)
     has_raised = last and last.outcome and last.outcome.error
     kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
+    timeouts = {number for number, one in steps.steps.items() if (one.spec.kind, one.spec.name) == (SLEEP, TIMEOUT)}
+    others = (number for number, step in steps.steps.items() if number not in timeouts and step is not last)
+    newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
-        if was_interrupted or (step.outcome and step.outcome.error and (number not in kept or step is last)):
+        is_last_wait = number in timeouts and number > newest  # its time would be over before a repeated step ends
+        if (
+            was_interrupted
+            or is_last_wait
+            or (step.outcome and step.outcome.error and (number not in kept or step is last))
+        ):
             yield step
 
 

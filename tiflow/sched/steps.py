@@ -39,7 +39,8 @@ def record_steps(draft: Draft, command: RecordSteps) -> None:
 def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -> None:
     uid, first = job.uid, command.begin[0]
     if command.outcome is not None:  # it has happened, so it is recorded even if the job was canceled meanwhile
-        _add(draft, uid, first, placement.attempt)
+        step = _add(draft, uid, first, placement.attempt)
+        draft.write_step(uid, replace(step, began_at_ms=step.began_at_ms - command.run_ms))
         end_step(draft, uid, first.number, command.outcome)
     elif job.closed:
         return

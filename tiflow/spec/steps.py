@@ -18,6 +18,7 @@ SIGNAL: Final = "signal"
 END: Final = "end"  #: the outcome of the function, unless the result of its task is sufficient
 
 ANY: Final = -1  #: as the number of an awaited step: whichever ends next
+TIMEOUT: Final = "timeout"  #: the name of a sleep that limits the wait for other steps
 TIMED_OUT: Final = "timed out"  #: the error of a wait for a signal that has not come
 # The next five are a part of the format: they also apply when a log or a snapshot is read.
 NAME_CHARS_MAX = 128
@@ -113,6 +114,9 @@ class StepRequest(Record, frozen=True):
     awaits: Annotated[int, Meta(ge=ANY, le=1 << 32)] = 0  #: a step whose end the reply must have; 0: none
     #: how long the process waits for that. Then the job is suspended, and the process must exit
     linger_ms: Annotated[int, Meta(ge=0, le=LINGER_MS_MAX)] = 0
+    run_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = (
+        0  #: how long the step of `outcome` has run in the job master
+    )
 
 
 class StepReply(Record, frozen=True):
@@ -121,6 +125,7 @@ class StepReply(Record, frozen=True):
     must_exit: bool = False  #: whether the job is suspended, paused or canceled, or the executor is drained
     error: str = ""  #: why the request was rejected
     is_full: bool = False  #: whether it was rejected for a limit, so that it may succeed after steps have ended
+    is_taken: bool = False  #: whether it was rejected because another job has the id of `child`
 
 
 class StepPage(Record, frozen=True):

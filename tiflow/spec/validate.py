@@ -69,7 +69,7 @@ def _check_follow_up(spec: JobSpec, project: str) -> None:
     _check_one(replace(spec, id="generated"))
     if spec.project not in (DEFAULT_PROJECT, project):
         raise InvalidField("project", "must be that of the job that it follows; remove it", spec.project)
-    if spec.client_ttl_ms or (spec.open and not spec.framework):
+    if spec.client_ttl_ms or spec.is_pool:
         raise InvalidField("open", "a pool cannot follow a job, because it needs a client")
     for group in spec.groups:
         if group.items_from:

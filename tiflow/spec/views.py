@@ -280,6 +280,7 @@ class ScheduleInfo(Struct, frozen=True):
     project: str = ""  #: project of its runs; older masters do not send it
     follow_up: str = ""  #: id of the newest job that `on_failure` has started because a run could not start
     version: str = ""  #: version of the code of a deployed job; "" for other schedules
+    function: str = ""  #: MODULE:FUNCTION of a deployed job; "" for other schedules
     on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
     on_success: str = ""  #: the same for a run that has finished
 

@@ -67,3 +67,15 @@ def fill(basket: Basket):
 def run(function, *args):
     """Let a test define its job where it is used."""
     return function(*args)
+
+
+@tiflow.task
+def _die_in(attempt: int | None) -> int:
+    if tiflow.current_step().attempt == attempt:
+        os._exit(1)
+    return tiflow.current_step().attempt
+
+
+def replay() -> None:
+    """Let the job go on in a replay."""
+    _die_in(_die_in(None))

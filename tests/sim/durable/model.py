@@ -14,7 +14,7 @@ from tiflow.sched.model import Job
 from tiflow.sched.state import State
 from tiflow.spec.model import MASTER_GROUP, Blob
 from tiflow.spec.python import calls
-from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Step, StepReply, StepRequest
+from tiflow.spec.steps import CALL, END, JOB, SIGNAL, TIMEOUT, Step, StepReply, StepRequest
 
 #: parts of the errors with which tasks may fail
 _EXPECTED = ("programs.Failure", "Failure: ", "TaskFailed", "TimeoutError")
@@ -153,7 +153,11 @@ class Model:
         gone = {number: step for number, step in known.ended.items() if steps.get(number) != step}
         has_raised = any(step.spec.kind == END for step in gone.values())
         for number, step in list(known.ended.items()):
-            if number in gone:
+            if number in gone and step.spec.name == TIMEOUT:
+                later = [one for one in steps.values() if one.spec.number > number]
+                self.require(not later, "a retry repeats a timeout on which a step depends", step, later)
+                del known.ended[number]
+            elif number in gone:
                 self.require(has_raised and step.outcome.error, "a retry repeats this", step)
                 self.counts["failures repeated"] += step.spec.kind != END
                 del known.ended[number]

@@ -122,7 +122,7 @@ class Process:
         spec, placement = self._spec, self.placement
         module, name = spec.work.function.split(":")
         (item,) = msgpack.decode(items_slice(spec.items, self.index, self.index + 1))
-        attempt = running.Attempt(spec, placement.attempt, placement.failures)
+        attempt = running.Attempt(spec, placement.attempt, placement.failures, f"job{self.uid}")
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
         except (CannotRun, TryAgain) as error:

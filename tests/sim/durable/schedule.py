@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, redirect_stderr
 from hashlib import sha256
 from random import Random
+from types import SimpleNamespace
 from unittest import mock
 
 from tests.sim.durable import programs
@@ -32,6 +33,7 @@ def simulation(rng: Random, trace: Trace = None) -> Iterator[World]:
         mock.patch.object(data, "_download", lambda project, blob: blobs[blob]),
         mock.patch.object(step_requests, "PAGE_STEPS", rng.choice((2, 2_000))),
         mock.patch("time.process_time", float),
+        mock.patch("tiflow.client.durable.replay.time", SimpleNamespace(monotonic=float)),
         mock.patch.dict(os.environ),
         redirect_stderr(io.StringIO()),
         closing(World(rng, trace, blobs)) as world,

@@ -1,5 +1,6 @@
 """The arguments and outcomes of steps as bytes. Large ones are blobs."""
 
+import inspect
 import pickle
 import time
 from collections.abc import Callable, Mapping
@@ -17,7 +18,7 @@ from msgspec import Struct, msgpack
 from tiflow.errors import NotFound, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.spec.failures import cut
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Blob
-from tiflow.spec.python import calls, packing, pickler
+from tiflow.spec.python import calls, packing, pickler, running
 from tiflow.spec.python.encoding import encode_plain
 from tiflow.spec.python.running import Attempt, Process
 from tiflow.spec.steps import NEEDS_MAX, Data, Outcome
@@ -163,7 +164,9 @@ def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
     if kind is int:
         text = hex(value)  # type: ignore[arg-type]  # `repr` refuses huge ones
     elif kind in (str, float, bool) or kind.__module__ in _PRINTED:
-        text = value
+        text = (
+            str(value).replace(running.working_dir, "") if running.working_dir else value
+        )  # each process has a copy
     elif isinstance(value, Input):
         text = f"step {value.number}"
     elif isinstance(value, Enum):
@@ -176,3 +179,19 @@ def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
     elif is_dataclass(kind) and depth:
         text = [digest(getattr(value, field.name, None), depth - 1) for field in fields(kind) if field.compare]
     return crc32(str(text).encode("utf-8", "backslashreplace"))
+
+
+def bound_values(function: Any) -> list[Any]:
+    """Return what a call gets besides its arguments: from `functools.partial`, a closure, or a method's object."""
+    function = inspect.unwrap(function)
+    if isinstance(function, partial):
+        return [*function.args, *sorted(function.keywords.items()), *bound_values(function.func)]
+    if inspect.ismethod(function):
+        return [function.__self__]
+    values = (
+        list(getattr(function, "__defaults__", None) or ()) if "<" in getattr(function, "__qualname__", "") else []
+    )
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):  # it has no value yet
+            values.append(cell.cell_contents)
+    return values

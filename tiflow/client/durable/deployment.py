@@ -37,6 +37,11 @@ def deploy(client: Client, function: object, project: str, dry_run: bool) -> Dep
     known = _find(client, name)
     if known is not None and not known.version:
         raise AlreadyExists(f"schedule {name} exists, and is not a deployed job; delete it, or rename the function")
+    function = f"{job._function.__module__}:{job._function.__qualname__}"
+    if known is not None and known.function != function:
+        raise AlreadyExists(
+            f"{name} is deployed from {known.function}; rename {function}, or run `tiflow schedule delete {name}`"
+        )
     project = project or job._options.get("project") or client.project or (known.project if known else "")
     if known is not None and project != known.project:
         raise InvalidArgument(

@@ -1,5 +1,8 @@
 """What a worker process calls for a task of a durable job."""
 
+import inspect
+import json
+import os
 import pickle
 import sys
 from collections.abc import Callable
@@ -17,6 +20,7 @@ from tiflow.client.durable.replay import Replay
 from tiflow.errors import TaskStopped
 from tiflow.spec.failures import CannotRun, describe
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
+from tiflow.spec.notifications import EVENT_VARIABLE
 from tiflow.spec.python import calls, running
 from tiflow.spec.python.running import Attempt, Process
 from tiflow.spec.steps import Step, StepRequest
@@ -40,6 +44,8 @@ def _run_job(
         replay = running.job = Replay(process, attempt, store)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
+            if attempt.spec.cause is not None and inspect.signature(function).parameters:  # of on_failure
+                args = [json.loads(os.environ[EVENT_VARIABLE])]
             value = replay.finish(running.run(function, *args, **kwargs))
             result = calls.encode(value)
         except BaseException as error:  # noqa: BLE001  whatever the user raises

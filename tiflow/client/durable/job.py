@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
+from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from tiflow.client.options import FollowUp, check_name
@@ -36,9 +37,10 @@ class DurableOptions(TypedDict, total=False):
     missed: str | None
     keep: int | None
     timeout: float | str | None  #: time limit for the whole job, in seconds or as in ``"2h"``; at most 30 days
-    on_failure: FollowUp | None  #: as in `CommonOptions`, like the following ones
-    on_success: FollowUp | None
-    labels: Mapping[str, str] | None
+    #: as in `CommonOptions`, or another function of `tiflow.job`; if that has a parameter, it gets the event
+    on_failure: FollowUp | Callable[..., Any] | None
+    on_success: FollowUp | Callable[..., Any] | None  #: the same for a job that has finished
+    labels: Mapping[str, str] | None  #: as in `CommonOptions`, like the following ones
     priority: int | None
     project: str | None
     secrets: Mapping[str, str] | None  #: its steps get them, too, like the next two
@@ -135,6 +137,12 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[Durable
             "its tasks can be async, and `submit` runs them in parallel"
         )
 
+    if _defines_class(inspect.unwrap(function).__code__):
+        raise TypeError(
+            f"{function.__name__}: a job cannot define a class, because each replay would make another one, which "
+            "recorded values do not have; move it to the top of the module"
+        )
+
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:  # a real function, as for tasks
         return function(*args, **kwargs)
@@ -142,6 +150,12 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[Durable
     made: Job[..., Any] = Job(call, options)
     vars(call).update(submit=made.submit, options=made.options)
     return call
+
+
+def _defines_class(code: CodeType) -> bool:
+    """The body of a class is the only inner code that does not get new locals."""
+    inner = (one for one in code.co_consts if isinstance(one, CodeType))
+    return any(not one.co_flags & inspect.CO_NEWLOCALS for one in inner)
 
 
 def as_job(function: object) -> Job[..., Any] | None:
@@ -181,7 +195,9 @@ def wait_for_signal(name: str, timeout: float | str | timedelta | None = None) -
     check_signal_name(name)
     timeout_ms = None if timeout is None else _duration_ms(timeout, "timeout")
     if running.job is None:
-        raise FailedPrecondition("only the function of a job gets signals, and not a task; start it with `submit`")
+        raise FailedPrecondition(
+            "only the function of a job gets signals, and only in the cluster; start it with `submit`"
+        )
     return running.job.wait_for_signal(name, timeout_ms)
 
 

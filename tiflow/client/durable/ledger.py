@@ -47,7 +47,7 @@ def ask(process: Process, request: StepRequest) -> StepReply:
     reply = _decode_reply(process.ask(data))
     if reply.must_exit:
         process.leave()
-    if reply.error and not (reply.is_full and request.begin):
+    if reply.error and not ((reply.is_full or reply.is_taken) and request.begin):
         process.leave(_rejection(request, reply))
     return reply
 
@@ -102,9 +102,12 @@ class Ledger:
             f"the replay differs: step {spec.number} was {_shown(spec)}, and now is {instead}; {_RULE}"
         )
 
-    def send(self, **fields: Any) -> None:
-        """Send a `StepRequest`, and read all changes. If the job is full, wait for earlier steps first."""
+    def send(self, **fields: Any) -> str:
+        """Send a `StepRequest`, and read all changes. If the job is full, wait for earlier steps first. Return the
+        error if the id of a child is taken, and otherwise ""."""
         while (reply := ask(self._process, request := StepRequest(self._order, **fields))).error:
+            if reply.is_taken:
+                return reply.error
             first = request.begin[0].number
             if not any(number < first for number in self.running()):
                 self._process.leave(_rejection(request, reply))
@@ -112,6 +115,7 @@ class Ledger:
         self._take(reply)
         while reply.more:
             self._take(reply := ask(self._process, StepRequest(self._order)))
+        return ""
 
     def _take(self, reply: StepReply) -> None:
         for step in reply.steps:

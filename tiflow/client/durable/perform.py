@@ -58,16 +58,24 @@ def perform(
         except BaseException as error:
             if calls.is_retried(error, retry_on):
                 raise TryAgain(describe(error)) from None
+            _drop_unpicklable(error)
             raise
 
-    job_id, cluster = os.environ.get("TIFLOW_JOB_ID", ""), os.environ.get("TIFLOW_CLUSTER_ID", "")
-    key = f"{cluster[:8]}-{os.environ.get('TIFLOW_JOB_UID', '')}-{number}"
-    _current = CurrentStep(job_id, number, attempt.number, key)
+    _current = CurrentStep(os.environ.get("TIFLOW_JOB_ID", ""), number, attempt.number, f"{attempt.job_key}-{number}")
     try:
         encoded = calls.call(call, (), {}, TaskStopped, attempt.mask)
     finally:
         _current = None
     return store.outcome(encoded)
+
+
+def _drop_unpicklable(error: BaseException) -> None:
+    """Let the function catch an exception by its class although it has, for example, a connection."""
+    for name, value in vars(error).items():
+        try:
+            calls.dumps(value)
+        except Exception:  # noqa: BLE001  whatever a __reduce__ raises
+            vars(error)[name] = None
 
 
 def first_failure(steps: Sequence[Step]) -> Outcome | None:

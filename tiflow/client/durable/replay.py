@@ -1,7 +1,7 @@
 """Runs the function of a durable job from its top. Steps that were recorded return their outcomes at once."""
 
-import os
 import threading
+import time
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any
 
@@ -13,12 +13,25 @@ from tiflow.client.durable.data import Arguments, Store
 from tiflow.client.durable.futures import StepFuture
 from tiflow.client.durable.ledger import Ledger
 from tiflow.client.durable.perform import first_failure, perform, value_of
-from tiflow.errors import TaskStopped
+from tiflow.errors import AlreadyExists, TaskStopped
 from tiflow.spec.failures import TryAgain, describe
 from tiflow.spec.model import GroupSpec, Millis
 from tiflow.spec.python import calls, running
 from tiflow.spec.python.running import Attempt, Process
-from tiflow.spec.steps import ANY, BEGIN_MAX, CALL, END, JOB, NEEDS_MAX, SIGNAL, SLEEP, WAIT_MS_MAX, Outcome, StepSpec
+from tiflow.spec.steps import (
+    ANY,
+    BEGIN_MAX,
+    CALL,
+    END,
+    JOB,
+    NEEDS_MAX,
+    SIGNAL,
+    SLEEP,
+    TIMEOUT,
+    WAIT_MS_MAX,
+    Outcome,
+    StepSpec,
+)
 
 UNSENT_BYTES_MAX = 512 << 10
 UNSENT_NEEDS_MAX = 10_000
@@ -67,6 +80,7 @@ class Replay:
         pickled, spec = dumped[0], replace(spec, needs=dumped[1])
         self.wait_for_all(spec.needs)
         inputs = [self.ledger.steps[number] for number in spec.needs]
+        began_s = time.monotonic()
         try:
             running.job, self._process.unwinds = None, True
             try:
@@ -80,7 +94,7 @@ class Replay:
         if self._process.stopped:  # the step may have been cut short
             self._process.leave()
         if outcome is not None:
-            self.ledger.send(begin=(spec,), outcome=outcome)
+            self.ledger.send(begin=(spec,), outcome=outcome, run_ms=_milliseconds(time.monotonic() - began_s))
         elif (unsent := self._unsent_for(spec, function, options)) is not None:  # the leader schedules its retries
             self._add(unsent, spec, pickled, len(spec.needs), retry_on)
             self.flush(has_failed=True)
@@ -105,7 +119,8 @@ class Replay:
     def _next(self, kind: str, function: Any, args: Any, kwargs: Any) -> StepSpec:
         self._check_thread()
         arguments = [data.digest(one) for one in args], sorted((key, data.digest(one)) for key, one in kwargs.items())
-        return self.ledger.next(kind, specs.name_of(function), data.digest(str(arguments)))
+        bound = data.digest(data.bound_values(function))
+        return self.ledger.next(kind, specs.name_of(function), data.digest(f"{arguments} {bound}"))
 
     def _check_thread(self) -> None:
         if threading.get_ident() != self._thread:
@@ -121,12 +136,15 @@ class Replay:
             return None
 
     def _unsent_for(self, spec: StepSpec, function: Any, options: Mapping[str, Any]) -> _Unsent | None:
-        if (key := (function, repr(options))) not in self._unsent:
-            try:
-                self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, function, options), spec.name)
-            except Exception as error:  # noqa: BLE001  as above
-                self._fail(spec, error)
-        return self._unsent.get(key)
+        try:
+            work = specs.work_of(self._attempt.spec, function)  # each time, because a closure may have changed
+            if (key := (work, repr(options))) not in self._unsent:
+                self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
+                self._unsent_bytes += len(work.pickled)
+        except Exception as error:  # noqa: BLE001  as above
+            self._fail(spec, error)
+            return None
+        return self._unsent[key]
 
     def _fail(self, spec: StepSpec, error: BaseException) -> None:
         """Record that a step cannot begin. A replay does not try it again, so it must be its outcome."""
@@ -163,7 +181,7 @@ class Replay:
         return StepFuture(spec.number)
 
     def _start(self, spec: StepSpec, function: Any, options: Mapping[str, Any], pickled: bytes) -> None:
-        id = f"{spec.name}-{os.environ.get('TIFLOW_JOB_UID')}-{spec.number}"
+        id = f"{spec.name}-{self._attempt.job_key[:10]}-{spec.number}"
         try:
             args, kwargs = data.load(pickled, lambda number: value_of(self.ledger.steps[number], self._store))
             item = replace(data.job_arguments(args, kwargs, self._store.keep), is_child=True)
@@ -171,7 +189,8 @@ class Replay:
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
         else:
-            self.ledger.send(begin=(spec,), child=child)
+            if taken := self.ledger.send(begin=(spec,), child=child):
+                self._fail(spec, AlreadyExists(taken))
 
     def sleep(self, duration_ms: Millis) -> None:
         self.wait_for_all([self._begin_wait(SLEEP, "", duration_ms)])
@@ -208,7 +227,7 @@ class Replay:
     def in_order_of_ends(self, numbers: set[int], timeout_s: float | None) -> Generator[int, None, None]:
         """Yield the steps as they end. Raises TimeoutError, if a timer has ended before them."""
         ledger, left = self.ledger, set(numbers)
-        timer = 0 if timeout_s is None else self._begin_wait(SLEEP, "timeout", _milliseconds(timeout_s))
+        timer = 0 if timeout_s is None else self._begin_wait(SLEEP, TIMEOUT, _milliseconds(timeout_s))
         ended = sorted(filter(ledger.has_ended, (*left, timer)), key=lambda number: ledger.steps[number].order)
         known = len(ledger.ended)
         while left:

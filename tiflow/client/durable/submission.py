@@ -18,7 +18,7 @@ from tiflow.client.durable import specs
 from tiflow.client.durable.data import Arguments, job_arguments
 from tiflow.client.durable.job import Job
 from tiflow.client.handle import JobHandle
-from tiflow.client.options import JobOptions, checked, group_spec, in_project, job_spec
+from tiflow.client.options import group_spec, in_project, job_spec
 from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.spec.failures import describe
@@ -58,10 +58,11 @@ def arguments_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], upload: Uploa
 def spec_of(client: Client, job: Job[..., Any], item: Arguments, upload: Upload) -> JobSpec:
     """Return a job for `shipping.shipped`. Raises InvalidArgument, and the errors of `upload`."""
     submission.check_imported()
-    given = checked(job._job_options(), JobOptions)
+    given = specs.with_jobs(job._job_options(), lambda follow_up: spec_of(client, follow_up, Arguments(), upload))
     work, _, attachments = submission.python_work(job._function, (), None, upload, _recent_main)
     has_files = bool(given.get("working_dir", running.working_dir))
-    modules = b"" if has_files else _own_modules(work.path, len(sys.modules), id(job._function))
+    _forget_reloaded()
+    modules = b"" if has_files else _own_modules(work.path, len(sys.modules))
     version = hashlib.sha256(modules + work.pickled)
     whole: bytes | Blob = code.encode(work.function, work.pickled, work.main, modules)
     if isinstance(whole, bytes) and len(whole) > CODE_INLINE_BYTES_MAX:
@@ -109,8 +110,15 @@ def _blob_of(client: Client, data: bytes, upload: Upload) -> Blob:
     return known[0]
 
 
+def _forget_reloaded() -> None:
+    for name, (spec, _, _) in _sources.copy().items():
+        if getattr(sys.modules.get(name), "__spec__", None) is not spec:
+            _sources.pop(name, None)
+            _own_modules.cache_clear()
+
+
 @lru_cache(maxsize=16)
-def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
+def _own_modules(path: tuple[str, ...], _count: int) -> bytes:
     """Pack the modules that this process has imported from the user's directories."""
     directories, found = last_resort.split(path)[0], {}
     for name, module in sys.modules.copy().items():
@@ -121,7 +129,7 @@ def _own_modules(path: tuple[str, ...], *changes: int) -> bytes:
         file, spec = namespace.get("__file__"), namespace.get("__spec__")
         starts = tuple(os.path.join(one, package) for one in directories)
         if isinstance(file, str) and file.endswith(".py") and file.startswith(starts):
-            if name not in _sources or _sources[name][0] is not spec:
+            if name not in _sources:
                 try:
                     _sources[name] = spec, file, code.source_of(file, spec)
                 except OSError:  # it was deleted; only a job that imports it fails

@@ -139,10 +139,11 @@ def reduce_exception(error: BaseException) -> Reduced | None:
     pickle would call that `__init__` with `args`, which are the arguments of the base class.
     """
     kind: Any = type(error)
-    if kind.__reduce__ is not BaseException.__reduce__ or not isinstance(kind.__init__, FunctionType):
+    is_plain = kind.__reduce__ in (BaseException.__reduce__, OSError.__reduce__)
+    if not (is_plain and isinstance(kind.__init__, FunctionType)):
         return None
     slots = state[1] if isinstance(state := object.__getstate__(error), tuple) else {}
-    return _exception, (kind, error.args), vars(error) | slots
+    return _exception, (kind, error.__reduce__()[1]), vars(error) | slots
 
 
 def _exception(kind: Any, args: tuple[Any, ...]) -> Any:

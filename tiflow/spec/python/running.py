@@ -31,6 +31,7 @@ class Attempt(NamedTuple):
     spec: GroupSpec
     number: int
     failures: int  #: earlier attempts that have failed
+    job_key: str  #: identifies the job, also after a restore
     project: str = ""
     blob_dir: str = ""
     mask: Callable[[str], str] | None = None  #: hides secrets in a text
