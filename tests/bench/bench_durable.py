@@ -8,13 +8,14 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import tiflow
 from tests.bench.processes import cpu_s, tree
 from tests.cluster.harness import Cluster, eventually
 
-SLOTS = 8
+SLOTS = 16
 WAITING = 10_000
 
 
@@ -52,7 +53,6 @@ def waiter(steps):
 def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
     times = []
     for _ in range(rounds):
-        time.sleep(0.03)  # the executor forks the next worker process meanwhile
         began = time.perf_counter()
         action()
         times.append(time.perf_counter() - began)
@@ -68,12 +68,16 @@ def latency(cluster: Cluster, client: tiflow.Client) -> None:
     print(f"a job of three steps: {median_ms(lambda: in_a_row.submit(3).result()):.1f} ms (goal: 15)")
 
 
+def run(function: tiflow.Job, steps: int) -> int:
+    return function.submit(steps).result()
+
+
 def steps(cluster: Cluster, client: tiflow.Client) -> None:
-    rows = (in_a_row, 1, 2_000), (in_a_row, 8, 1_000), (in_a_row, 400, 10), (in_a_row, 500, 3)
+    rows = (in_a_row, 1, 2_000), (in_a_row, SLOTS, 1_000), (in_a_row, 600, 10), (in_a_row, 600, 3)
     for function, jobs, each in (*rows, (in_parallel, 1, 20_000), (chained, 1, 500)):
         began, used = time.perf_counter(), cpu_s(tree(os.getpid()))
-        handles = [function.submit(each) for _ in range(jobs)]
-        assert [handle.result() for handle in handles] == [each] * jobs
+        with ThreadPoolExecutor(2 * SLOTS) as threads:
+            assert list(threads.map(run, [function] * jobs, [each] * jobs)) == [each] * jobs
         took, used, count = time.perf_counter() - began, cpu_s(tree(os.getpid())) - used, jobs * each
         print(
             f"{jobs} x {function.__name__}({each}): {count / took:,.0f} steps/s (goal: 1,000), "
@@ -96,9 +100,10 @@ def waiting(cluster: Cluster, client: tiflow.Client) -> None:
         return [count * os.sysconf("SC_PAGE_SIZE") / 1e6 for count in pages]
 
     before = resident_mb()
-    jobs = [waiter.submit(2) for _ in range(WAITING)]
+    with ThreadPoolExecutor(SLOTS) as threads:
+        jobs = list(threads.map(waiter.submit, [2] * WAITING))
     for job in jobs[-2 * SLOTS :]:
-        eventually(lambda job=job: "signal go" in "".join(job.info().waiting), within_s=600)
+        eventually(lambda job=job: job.steps().total == 3, within_s=600)
     eventually(lambda: not any(executor.running for executor in client.executors()), within_s=600)
     grown = ", ".join(f"{now - then:.0f}" for now, then in zip(resident_mb(), before, strict=True))
     print(f"{WAITING:,} waiting jobs: the masters have grown by {grown} MB (goal: 100)")

@@ -154,7 +154,9 @@ class _Decorator:
 
 def _call_as_step(task: Task[..., Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if not inspect.iscoroutinefunction(task._function):
-        return running.job.call(task._function, pool_options(task._options), task._retry_on, args, kwargs)
+        return running.job.call(
+            task._function, pool_options(task._options) if task._options else {}, task._retry_on, args, kwargs
+        )
 
     async def result() -> Any:
         return task.submit(*args, **kwargs).result()

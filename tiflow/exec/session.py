@@ -421,7 +421,7 @@ class Session:
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
         last_beat_at = float("-inf")
         sent_draining = False
-        members = self._runner.members
+        members, steps, asked_at = self._runner.members, self._runner.step_calls, float("-inf")
         while True:
             if self._agent.draining and not sent_draining:
                 sent_draining = True
@@ -439,8 +439,9 @@ class Session:
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
-            while self._runner.step_calls.has_unsent:
-                for calls in self._runner.step_calls.take_messages():
+            if steps.has_unsent and now() >= asked_at + steps.gather_s:
+                asked_at = now()
+                for calls in steps.take_messages():
                     await stream.write(pb.ExecutorMessage(step_calls=calls))
             outbox = self._agent.outbox
             # also before the end of a member is reported: the leader ignores later reports
@@ -450,6 +451,8 @@ class Session:
                     await stream.write(pb.ExecutorMessage(report=report))
             beat_at = last_beat_at + self._pace.interval_s
             wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
+            if steps.has_unsent:
+                wait_s = min(wait_s, asked_at + steps.gather_s - now())
             if outbox.sendable and not self._agent.lapsed:
                 flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
                 if self._agent.waiting_tasks >= LARGE_BACKLOG * self._agent.slots:
