@@ -1,6 +1,6 @@
 """Measures durable jobs on three masters and one executor against their goals.
 
-`python -m tests.bench.bench_durable [latency] [steps] [replay] [waiting]`
+`python -m tests.bench.bench_durable [latency] [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
 """
 
 import os
@@ -15,7 +15,7 @@ import tiflow
 from tests.bench.processes import cpu_s, tree
 from tests.cluster.harness import Cluster, eventually
 
-SLOTS = 16
+MASTERS, SLOTS = int(os.environ.get("MASTERS", "3")), 16
 WAITING = 10_000
 
 
@@ -114,9 +114,9 @@ def main() -> None:
     parts = {part.__name__: part for part in (latency, steps, replay, waiting)}
     for name in sys.argv[1:] or parts:
         # with a variable, the processes are not forked from this one, so they have their own memory
-        with Cluster(3, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.cluster(cluster.master_addrs) as connected:
+        with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.cluster(cluster.master_addrs) as it:
             sys.path[:] = [entry for entry in sys.path if entry != os.getcwd()]  # the jobs need none of the tests
-            parts[name](cluster, connected.client)
+            parts[name](cluster, it.client)
 
 
 if __name__ == "__main__":

@@ -45,7 +45,7 @@ from tiflow.sched.model import (
 )
 from tiflow.sched.result_table import BlockKey, Rows, numbered, unpack
 from tiflow.sched.state import State
-from tiflow.sched.step_table import size_of
+from tiflow.sched.step_table import share_parts, size_of
 from tiflow.spec.model import Millis
 from tiflow.spec.record import Record, Since, share_defaults
 from tiflow.spec.steps import Step
@@ -253,7 +253,10 @@ def _load_head(state: State, rows: list[Any]) -> None:
 
 
 def _load_jobs(state: State, rows: list[Any]) -> None:
-    state.jobs.update((job.id, job) for job in convert(rows, list[Job]))
+    for job in convert(rows, list[Job]):
+        state.jobs[job.id] = job
+        if job.spec.durable:
+            share_parts(job.spec)
 
 
 def _load_executors(state: State, rows: list[Any]) -> None:

@@ -30,6 +30,7 @@ from tiflow.sched.model import (
     TaskStep,
     job_state,
 )
+from tiflow.sched.step_table import share_parts
 from tiflow.sched.story import add_steps, without_steps
 from tiflow.sched.summary import Summary
 from tiflow.sched.tables import GroupKey, Tables, Usage
@@ -142,6 +143,8 @@ class State(Tables):
         self._count_job(job, _is_active(job) - _is_active(old))
         if old is None:
             self._add_spec(job)
+            if job.spec.durable:
+                share_parts(job.spec)
         else:
             self._count_spec(job, job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes)
         self.finished.pop(job.uid, None)

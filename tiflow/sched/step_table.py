@@ -2,12 +2,14 @@
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import takewhile
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from tiflow.sched.model import Signal
-from tiflow.spec.model import Blob, Millis
+from tiflow.spec.model import Blob, JobSpec, Millis
 from tiflow.spec.steps import Step
 
 RECORD_BYTES = 200  #: what a step or a signal counts apart from its data; a part of the format
@@ -114,3 +116,20 @@ def size_of(step: Step) -> int:
     outcome = step.outcome
     data = len(outcome.error) + (len(outcome.data) if isinstance(outcome.data, bytes) else 0) if outcome else 0
     return RECORD_BYTES + 4 * len(step.spec.needs) + data
+
+
+def share_parts(spec: JobSpec) -> None:
+    """Let a durable job use the objects of a recent one that are equal to its own, above all its code. That halves
+    the memory of a waiting job, and changes no value."""
+    known = _newest_specs(getattr(spec.groups[0].work, "function", ""))
+    pairs = ((spec.groups[0], known[0].groups[0]), (spec, known[0])) if known else ()
+    for own, other in pairs:
+        for name in own.__struct_fields__:
+            if name != "groups" and (value := getattr(other, name)) and getattr(own, name) == value:
+                force_setattr(own, name, value)
+    known[:] = [spec]
+
+
+@lru_cache(maxsize=64)
+def _newest_specs(function: str) -> list[JobSpec]:
+    return []
