@@ -48,7 +48,8 @@ def test_executors_know_the_attempts_that_the_story_has_dropped(cluster: Cluster
     for limit in (2, 50, 5_000):
         bars = http("GET", f"jobs/{job.id}/timeline?limit={limit}")["bars"]
         assert len(bars) <= limit
-        assert Counter(bar["outcome"] for bar in bars for _ in range(bar["tasks"])) == {
+        ran = [bar for bar in bars if bar["outcome"] != "released"]  # a slow executor returns its backlog
+        assert Counter(bar["outcome"] for bar in ran for _ in range(bar["tasks"])) == {
             "succeeded": 1_200,
             "failed": 1_200,
         }

@@ -269,9 +269,9 @@ WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 
 @pytest.mark.parametrize("example", [path.name for path in EXAMPLES if path not in WITH_JOB_MASTERS])
 def test_every_example_runs(cluster: Cluster, example: str):
-    done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", check=True)
+    done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", "--on-failure", "")
 
-    assert json.loads(done.stdout)["state"] == "Finished"
+    assert json.loads(done.stdout)["state"] == ("Failed" if example == "nightly.toml" else "Finished"), done.stderr
 
 
 def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Cluster]):

@@ -15,8 +15,9 @@ from tests.cluster.many_jobs import COPIES, ROWS
 from tests.hostile import probe
 from tiflow.rpc import api
 from tiflow.spec.blobs import Part
+from tiflow.spec.items import items_encode
 from tiflow.spec.job_filter import JobFilter
-from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Selector
+from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
 
 STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
 PATCH = """
@@ -64,7 +65,16 @@ def test_each_request_takes_short_steps(new_cluster):
 
     for round in range(3):  # noqa: B007  `measured` uses it
         assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)
-        for requests in (read, change_jobs, use_pool, use_long_running_job, use_schedule, use_blobs, manage):
+        for requests in (
+            read,
+            change_jobs,
+            use_pool,
+            use_long_running_job,
+            use_schedule,
+            use_durable,
+            use_blobs,
+            manage,
+        ):
             requests(ask)
         measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
         best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
@@ -114,6 +124,17 @@ def change_jobs(ask: Ask) -> None:
         ask(request)
     ask(api.RerunLost("large", ask(api.RetryJob("large", token()[0])).uid, 0, 0, others_from=0))
     ask(api.CancelJob("large"))
+
+
+def use_durable(ask: Ask) -> None:
+    items = items_encode([{}])
+    master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
+    ask(api.CreateSchedule("deployed", JobSpec("", (master,), open=True), "", "UTC", "skip", "skip", 1, token()[0]))
+    ask(api.StartJob("deployed", "durable", items, *token()))
+    ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
+    assert ask(api.ListSteps("durable")).signals == {"go": 1}
+    for request in (api.CancelJob("durable"), api.DeleteJob("durable"), api.DeleteSchedule("deployed")):
+        ask(request)
 
 
 def use_pool(ask: Ask) -> None:

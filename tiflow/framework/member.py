@@ -229,7 +229,7 @@ class WorkerView(Struct):
     name: str  #: for example "part-3"
     kind: str = DEFAULT_KIND  #: key of its class in `JobMaster.kinds`
     state: str = "waiting"  #: waiting, placed, running, succeeded, failed or canceled
-    attempt: int = 1  #: number of the current or next attempt; 0: the worker has ended
+    attempt: int = 1  #: the current or next attempt, or 0 if the worker has ended
     #: failed attempts; reset to 1 when an attempt fails that ran for at least `RetryPolicy.backoff_reset_s`
     failures: int = 0
     losses: int = 0  #: attempts lost with their executor; reset to 1 when an attempt is lost that ran for a minute
