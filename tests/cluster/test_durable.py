@@ -314,6 +314,54 @@ def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tifl
     assert job.steps().steps[1].began_at_ms > began_at_ms
 
 
+def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
+    job = run.options(on_success=tiflow.job(lambda *, channel="ops": channel)).submit(int)
+    job.wait()
+    assert client.result(job.info().follow_up.id) == "ops"
+
+
+def test_what_a_step_changes_in_its_closure_is_not_compared():
+    def job():
+        calls, cache = 0, {}
+
+        @tiflow.task
+        def remember(key):
+            nonlocal calls
+            calls += 1
+            return cache.setdefault(key, key)
+
+        return remember(1), remember(2), tiflow.sleep(1.1)
+
+    assert result(job) == (1, 2, None)
+
+
+def test_a_job_that_raises_does_not_wait_for_calls_that_need_a_child():
+    def job():
+        same.submit(same.submit(run.submit(tiflow.wait_for_signal, "never")))
+        raise KeyError("out of stock")
+
+    with pytest.raises(KeyError, match="out of stock"):
+        result(job)
+
+
+@pytest.mark.parametrize("cause", ["timeout", "sibling"])
+def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log: Path, tmp_path: Path, cause: str):
+    def order():
+        charge = tiflow.task(lambda _: fail_unless(log, "charge", tmp_path / "gate"))
+        charged = charge.submit(wait_for.submit(tmp_path / "refunded"))
+        try:
+            charged.result(timeout=0) if cause == "timeout" else tiflow.task(int)("sibling")
+        finally:
+            tiflow.task(lambda: (tmp_path / "refunded").touch())()
+
+    job = run.submit(order)
+    assert job.wait().state == "Failed"
+    job.retry()
+
+    assert job.wait().state == "Failed"
+    assert names(log) == ["charge"]
+
+
 def test_a_job_that_defines_a_class_is_refused():
     def job():
         class Declined(Exception):
@@ -351,7 +399,7 @@ def test_the_tutorial_shows_the_example():
 
 
 SCRIPT = """
-import dataclasses, tiflow
+import dataclasses, smtplib, tiflow, wsgiref.util
 
 SEEN, PADDING = [], "{padding}"
 
@@ -371,7 +419,13 @@ def walk(point, depth):
     assert isinstance(point, Point) and SEEN == [depth]
     return walk.submit(point, depth - 1) if depth else point
 
+@tiflow.task
+def refuse():
+    raise smtplib.SMTPSenderRefused(550, *[wsgiref.util.guess_scheme({{}}) for _ in range(2)])
+
 with tiflow.cluster():
+    error = refuse.submit().exception()
+    assert (error.args, error.errno) == ((550, "http", "http"), None), error
     assert [walk.submit(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
 """
 

@@ -1,5 +1,6 @@
 """The arguments and outcomes of steps as bytes. Large ones are blobs."""
 
+import dis
 import inspect
 import pickle
 import time
@@ -8,8 +9,9 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
+from types import CodeType
 from typing import Any, TypeVar
 from zlib import crc32
 
@@ -182,16 +184,37 @@ def digest(value: object, depth: int = DIGEST_DEPTH) -> int:
 
 
 def bound_values(function: Any) -> list[Any]:
-    """Return what a call gets besides its arguments: from `functools.partial`, a closure, or a method's object."""
+    """Return what a call gets besides its arguments: from `functools.partial`, a closure, or a method's object.
+    Steps get no copies of these, and a replay skips steps. So what a step could change is replaced by its class."""
+    return [_constant_part(value) for value in _bound(function)]
+
+
+def _constant_part(value: Any, depth: int = DIGEST_DEPTH) -> object:
+    if is_dataclass(kind := type(value)) and kind.__dataclass_params__.frozen:  # type: ignore[attr-defined]
+        value = tuple(getattr(value, field.name, None) for field in fields(kind) if field.compare)
+    if isinstance(value, tuple) and depth:
+        return [_constant_part(one, depth - 1) for one in islice(value, DIGEST_WIDTH)]
+    return kind.__qualname__ if isinstance(value, list | tuple | dict | set) or is_dataclass(value) else value
+
+
+def _bound(function: Any) -> list[Any]:
     function = inspect.unwrap(function)
     if isinstance(function, partial):
-        return [*function.args, *sorted(function.keywords.items()), *bound_values(function.func)]
+        return [*function.args, *sorted(function.keywords.items()), *_bound(function.func)]
     if inspect.ismethod(function):
         return [function.__self__]
     values = (
         list(getattr(function, "__defaults__", None) or ()) if "<" in getattr(function, "__qualname__", "") else []
     )
-    for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):  # it has no value yet
-            values.append(cell.cell_contents)
+    for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        if function.__code__.co_freevars[at] not in _assigned(function.__code__):
+            with suppress(ValueError):  # it has no value yet
+                values.append(cell.cell_contents)
     return values
+
+
+@lru_cache(maxsize=1_024)
+def _assigned(code: CodeType) -> frozenset[str]:
+    """Return the variables of closures that the code assigns, as with `nonlocal`."""
+    own = frozenset(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_DEREF")
+    return own.union(*(_assigned(const) for const in code.co_consts if isinstance(const, CodeType)))

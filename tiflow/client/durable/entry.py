@@ -44,7 +44,7 @@ def _run_job(
         replay = running.job = Replay(process, attempt, store)
         try:
             args, kwargs = pickle.loads(store.read(item.pickled)) if item.pickled else (item.args, item.kwargs)
-            if attempt.spec.cause is not None and inspect.signature(function).parameters:  # of on_failure
+            if attempt.spec.cause is not None and _takes_argument(function):  # of on_failure
                 args = [json.loads(os.environ[EVENT_VARIABLE])]
             value = replay.finish(running.run(function, *args, **kwargs))
             result = calls.encode(value)
@@ -59,6 +59,10 @@ def _run_job(
         return result
     finally:
         running.job, process.unwinds = None, True
+
+
+def _takes_argument(function: Callable[..., Any]) -> bool:
+    return any(one.kind < one.KEYWORD_ONLY for one in inspect.signature(function).parameters.values())
 
 
 def _run_step(

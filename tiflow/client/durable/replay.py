@@ -59,6 +59,7 @@ class Replay:
         self._unsent_bytes = self._unsent_needs = self._unsent_steps = 0
         self._limited: dict[object, list[int]] = {}  #: the calls with `max_workers`, by function and options
         self._seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
+        self._given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
         self._read: set[int] = set()  #: steps whose outcome the function has got
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
@@ -140,7 +141,8 @@ class Replay:
             work = specs.work_of(self._attempt.spec, function)  # each time, because a closure may have changed
             if (key := (work, repr(options))) not in self._unsent:
                 self._unsent[key] = _Unsent(specs.group_of_steps(self._attempt.spec, work, options), spec.name)
-                self._unsent_bytes += len(work.pickled)
+                if len(self._unsent) > 1:  # or else a large function would be sent again with each call
+                    self._unsent_bytes += len(work.pickled)
         except Exception as error:  # noqa: BLE001  as above
             self._fail(spec, error)
             return None
@@ -233,6 +235,7 @@ class Replay:
         while left:
             for number in ended:
                 if number == timer:
+                    self._given_up.update(dict.fromkeys(left, ledger.count))
                     raise TimeoutError(f"{len(left)} of {len(numbers)} steps have not ended after {timeout_s} s")
                 left.remove(number)
                 self._seen.setdefault(number, ledger.count)
@@ -279,19 +282,31 @@ class Replay:
     def finish_calls(self) -> None:
         """Wait for the calls of a function that has raised an exception. Some may be there to clean up."""
         self.flush()
-        self.wait_for_all([one for one in self.ledger.running() if self.ledger.steps[one].spec.kind == CALL])
+        running_steps, canceled = self.ledger.running(), set[int]()  # children, and the calls that wait for them
+        for number in sorted(running_steps):
+            spec = self.ledger.steps[number].spec
+            if spec.kind == JOB or not canceled.isdisjoint(spec.needs):
+                canceled.add(number)
+        self.wait_for_all(set(running_steps) - canceled)
 
     def record_end(self, make: Callable[[], Outcome]) -> None:
-        """Record the outcome of the function, with the failures that a retry must keep: those that the function has
-        seen before it began another step, and their failed inputs."""
-        ledger, count = self.ledger, self.ledger.count
-        kept = {number for number, seen_at in self._seen.items() if seen_at < count and self.failed(number)}
-        for number in reversed(self._inputs):
-            if number in kept:
-                kept.update(filter(self.failed, self._inputs[number]))
-        needs = tuple(sorted(kept)[:NEEDS_MAX])
+        """Record the outcome of the function, with the failures that a retry must keep."""
+        ledger, needs = self.ledger, tuple(sorted(self._kept_failures())[:NEEDS_MAX])
         if (spec := ledger.next(END)).number not in ledger.steps:
             ledger.send(begin=(replace(spec, needs=needs),), outcome=make())
+
+    def _kept_failures(self) -> set[int]:
+        """Return the failed steps that the function has seen, or stopped waiting for, before it began another step,
+        and their failed inputs. If it has met none since its last step, a retry ends the same, so all are kept."""
+        count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
+        met_at = self._given_up | self._seen
+        if count not in self._given_up.values() and not any(met_at.get(number) == count for number in failed):
+            return failed
+        kept = {number for number in failed if met_at.get(number, count) < count}
+        for number in reversed(self._inputs):
+            if number in kept:
+                kept.update(failed.intersection(self._inputs[number]))
+        return kept
 
 
 def _milliseconds(seconds: float) -> Millis:

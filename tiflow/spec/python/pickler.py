@@ -144,6 +144,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.used.update(named)
             singletons.refer_to_process(named)
             self._names |= _special_names(function.__code__)
+            if inner := _inner_names(function.__code__):  # where cloudpickle does not look for `urllib.error`
+                reduced[2][1]["_cloudpickle_submodules"] += _submodules(named.values(), inner)
         return self._reduce_definition(function, owner, reduced)
 
     def _reduce_definition(self, definition: script.Definition, owner: Mapping[str, Any], reduced: Any) -> Any:
@@ -166,6 +168,20 @@ def _is_constant(kind: type) -> bool:
 def _special_names(code: CodeType) -> frozenset[str]:
     inner = (_special_names(const) for const in code.co_consts if isinstance(const, CodeType))
     return (_LOOK_UP | {_SUBCLASSES}).intersection((*code.co_names, *code.co_consts)).union(*inner)
+
+
+@lru_cache(maxsize=1_024)
+def _inner_names(code: CodeType) -> tuple[str, ...]:
+    """Return the names in the comprehensions, lambdas and functions that the code contains."""
+    inner = (const for const in code.co_consts if isinstance(const, CodeType))
+    return tuple(dict.fromkeys(name for one in inner for name in (*one.co_names, *_inner_names(one))))
+
+
+def _submodules(values: Iterable[Any], names: tuple[str, ...]) -> list[ModuleType]:
+    """Return the imported modules to which these names lead from the modules among the values."""
+    paths = [f"{one.__name__}.{name}" for one in values if issubclass(type(one), ModuleType) for name in names]
+    found = [module for path in paths if (module := sys.modules.get(path)) and module.__name__ == path]
+    return found + _submodules(found, names) if found else []
 
 
 class Probe(Pickler):

@@ -143,7 +143,10 @@ def reduce_exception(error: BaseException) -> Reduced | None:
     if not (is_plain and isinstance(kind.__init__, FunctionType)):
         return None
     slots = state[1] if isinstance(state := object.__getstate__(error), tuple) else {}
-    return _exception, (kind, error.__reduce__()[1]), vars(error) | slots
+    args = error.__reduce__()[1]
+    if isinstance(error, OSError) and error.errno is None:  # its `__init__` would take the first argument for that
+        args, slots = (), slots | {"args": error.args} | ({"filename": error.filename} if error.filename else {})
+    return _exception, (kind, args), vars(error) | slots
 
 
 def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
