@@ -303,15 +303,21 @@ def test_a_job_can_catch_a_taken_id_and_an_exception_that_has_a_connection():
 
 def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tiflow.Client, log: Path, tmp_path: Path):
     alarm = tiflow.job(lambda event: event["error"])
-    job = run.options(on_failure=alarm).submit(lambda: fail_unless.submit(log, "down", tmp_path / "gate").result(30))
+
+    def collect():
+        first = same.submit(1)
+        last = tiflow.task(lambda _: fail_unless(log, "down", tmp_path / "gate")).submit(first)
+        return [same(one.result()) for one in tiflow.as_completed([first, last], timeout=30)]
+
+    job = run.options(on_failure=alarm).submit(collect)
     assert job.wait().state == "Failed"
     assert client.result(job.info().follow_up.id) == "LookupError: down"
-    began_at_ms = job.steps().steps[1].began_at_ms
+    began_at_ms = job.steps().steps[2].began_at_ms
     (tmp_path / "gate").touch()
     job.retry()
 
-    assert job.result(timeout_s=LONG_S) == "down"
-    assert job.steps().steps[1].began_at_ms > began_at_ms
+    assert job.result(timeout_s=LONG_S) == [1, "down"]
+    assert job.steps().steps[2].began_at_ms > began_at_ms
 
 
 def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):

@@ -1,7 +1,7 @@
 """Continues a durable job that has failed or was canceled, together with its children.
 
-Outcomes stay, except for failures on which no later step depends: the function has named the others in its step END.
-These steps and the calls that were interrupted are deleted, so that the replay begins them again.
+Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
+its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again.
 """
 
 import math
@@ -53,10 +53,11 @@ def repeated_steps(state: State, uid: int) -> Iterator[Step]:
     newest = max(others, default=0) if has_raised or last is None else math.inf
     for number, step in steps.steps.items():
         was_interrupted = step.outcome is None and (step.group or step.child_uid)
-        is_last_wait = number in timeouts and number > newest  # its time would be over before a repeated step ends
+        # otherwise its time would be over before a repeated step ends
+        begins_again = number in timeouts and (number > newest or number not in kept)
         if (
             was_interrupted
-            or is_last_wait
+            or begins_again
             or (step.outcome and step.outcome.error and (number not in kept or step is last))
         ):
             yield step

@@ -45,7 +45,7 @@ class StepSpec(Record, frozen=True):
     name: Name = ""  #: of the task, the job or the signal
     digest: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0  #: of the arguments
     line: Name = ""  #: FILE:LINE of the function that has begun it
-    #: steps that must end before a call starts. Of END: the failed steps that a retry of the job keeps; if full, all
+    #: steps that must end before a call starts. Of END: the failures and timeouts that a retry keeps; if full, all
     needs: Annotated[tuple[Number, ...], Meta(max_length=NEEDS_MAX)] = ()
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] | None = None  #: of a sleep; the timeout of a signal
 

@@ -155,7 +155,9 @@ class Model:
         for number, step in list(known.ended.items()):
             if number in gone and step.spec.name == TIMEOUT:
                 later = [one for one in steps.values() if one.spec.number > number]
-                self.require(not later, "a retry repeats a timeout on which a step depends", step, later)
+                self.require(
+                    has_raised or not later, "a retry repeats a timeout on which a step depends", step, later
+                )
                 del known.ended[number]
             elif number in gone:
                 self.require(has_raised and step.outcome.error, "a retry repeats this", step)

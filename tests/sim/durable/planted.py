@@ -60,10 +60,12 @@ PLANTS = {
         (Edit(Ledger, "next", "known is not None and", "False and"),), changes={"strays": 1}, seeds=(0, 2)
     ),
     "retry-repeats-handled-failures": Plant(
-        (Edit(Replay, "record_end", "seen_at < count", "False"),), changes=_RETRIES, seeds=(37, 38)
+        (Edit(Replay, "_kept_failures", "met_at.get(number, count) < count", "False"),),
+        changes=_RETRIES,
+        seeds=(37, 38),
     ),
     "retry-repeats-causes": Plant(
-        (Edit(Replay, "record_end", "if number in kept", "if False"),), changes=_RETRIES, seeds=(15, 63)
+        (Edit(Replay, "_kept_failures", "if number in kept", "if False"),), changes=_RETRIES, seeds=(13, 129)
     ),
     "cancel-after-retry": Plant(
         (Edit(jobs, "cancel_job", "not command.if_orphan", "True"),), changes={"retry": 0.3}, seeds=(10, 21)

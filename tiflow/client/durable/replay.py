@@ -60,6 +60,7 @@ class Replay:
         self._limited: dict[object, list[int]] = {}  #: the calls with `max_workers`, by function and options
         self._seen: dict[int, int] = {}  #: by step: `Ledger.count` when the function first learned of its end
         self._given_up: dict[int, int] = {}  #: by step: `Ledger.count` when a wait for it last timed out
+        self._expired: dict[int, int] = {}  #: by timer: the same, when it has ended a wait
         self._read: set[int] = set()  #: steps whose outcome the function has got
         self._inputs: dict[int, tuple[int, ...]] = {}  #: by step: those whose futures are among its arguments
 
@@ -235,6 +236,7 @@ class Replay:
         while left:
             for number in ended:
                 if number == timer:
+                    self._expired[timer] = ledger.count
                     self._given_up.update(dict.fromkeys(left, ledger.count))
                     raise TimeoutError(f"{len(left)} of {len(numbers)} steps have not ended after {timeout_s} s")
                 left.remove(number)
@@ -290,8 +292,10 @@ class Replay:
         self.wait_for_all(set(running_steps) - canceled)
 
     def record_end(self, make: Callable[[], Outcome]) -> None:
-        """Record the outcome of the function, with the failures that a retry must keep."""
-        ledger, needs = self.ledger, tuple(sorted(self._kept_failures())[:NEEDS_MAX])
+        """Record the outcome of the function, with the failures and timeouts that a retry must keep."""
+        ledger = self.ledger
+        timers = (number for number, seen_at in self._expired.items() if seen_at < ledger.count)
+        needs = tuple(sorted(self._kept_failures().union(timers))[:NEEDS_MAX])
         if (spec := ledger.next(END)).number not in ledger.steps:
             ledger.send(begin=(replace(spec, needs=needs),), outcome=make())
 
@@ -300,7 +304,7 @@ class Replay:
         and their failed inputs. If it has met none since its last step, a retry ends the same, so all are kept."""
         count, failed = self.ledger.count, set(filter(self.failed, self.ledger.ended))
         met_at = self._given_up | self._seen
-        if count not in self._given_up.values() and not any(met_at.get(number) == count for number in failed):
+        if count not in self._expired.values() and not any(met_at.get(number) == count for number in failed):
             return failed
         kept = {number for number in failed if met_at.get(number, count) < count}
         for number in reversed(self._inputs):

@@ -143,10 +143,11 @@ def reduce_exception(error: BaseException) -> Reduced | None:
     if not (is_plain and isinstance(kind.__init__, FunctionType)):
         return None
     slots = state[1] if isinstance(state := object.__getstate__(error), tuple) else {}
-    args = error.__reduce__()[1]
-    if isinstance(error, OSError) and error.errno is None:  # its `__init__` would take the first argument for that
-        args, slots = (), slots | {"args": error.args} | ({"filename": error.filename} if error.filename else {})
-    return _exception, (kind, args), vars(error) | slots
+    if not isinstance(error, OSError):
+        return _exception, (kind, error.args), vars(error) | slots
+    # OSError would compute these from `args`, but its subclasses set them as they like
+    known = {name: getattr(error, name) for name in ("args", "errno", "strerror", "filename", "filename2")}
+    return _exception, (kind, ()), {name: one for name, one in known.items() if one is not None} | vars(error) | slots
 
 
 def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
