@@ -36,7 +36,7 @@ from tiflow.values import DEFAULT_ADDRESS
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
 
-READY_S_MAX = 60.0
+READY_S_MAX = 180.0  #: five processes need over a minute to start on a busy machine that emulates its CPU
 STOP_S_MAX = 15.0
 POLL_S = 0.2
 PR_SET_PDEATHSIG = 1
