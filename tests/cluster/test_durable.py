@@ -328,12 +328,18 @@ def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
 
 def test_what_a_step_changes_in_its_closure_is_not_compared():
     def job():
-        calls, cache = 0, {}
+        calls, misses, cache = 0, 0, {}
+
+        def count_miss():
+            nonlocal misses
+            misses += 1
 
         @tiflow.task
         def remember(key):
             nonlocal calls
             calls += 1
+            count_miss()
+            print(misses)
             return cache.setdefault(key, key)
 
         return remember(1), remember(2), tiflow.sleep(1.1)

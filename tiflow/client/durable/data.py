@@ -4,14 +4,14 @@ import dis
 import inspect
 import pickle
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
 from itertools import islice
-from types import CodeType
+from types import CellType, CodeType
 from typing import Any, TypeVar
 from zlib import crc32
 
@@ -206,11 +206,23 @@ def _bound(function: Any) -> list[Any]:
     values = (
         list(getattr(function, "__defaults__", None) or ()) if "<" in getattr(function, "__qualname__", "") else []
     )
+    functions, assigned = [function], set[int]()
+    for one in functions:  # it grows by the helpers in the closures
+        for name, cell, value in _closure(one):
+            if name in _assigned(one.__code__):
+                assigned.add(id(cell))
+            if inspect.isfunction(value) and value not in functions:
+                functions.append(value)
+    return values + [value for _, cell, value in _closure(function) if id(cell) not in assigned]
+
+
+def _closure(function: Any) -> Iterator[tuple[str, CellType, Any]]:
+    """Yield the name, cell and value of each variable; None if it has no value yet."""
     for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
-        if function.__code__.co_freevars[at] not in _assigned(function.__code__):
-            with suppress(ValueError):  # it has no value yet
-                values.append(cell.cell_contents)
-    return values
+        value = None
+        with suppress(ValueError):
+            value = cell.cell_contents
+        yield function.__code__.co_freevars[at], cell, value
 
 
 @lru_cache(maxsize=1_024)

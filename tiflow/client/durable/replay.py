@@ -103,10 +103,11 @@ class Replay:
 
     def submit(self, function: Any, options: Mapping[str, Any], retry_on: Any, args: Any, kwargs: Any) -> StepFuture:
         """Begin a call in a task of its own. It is sent when the function waits for anything."""
-        spec, before = self._next(CALL, function, args, kwargs), ()
+        spec = self._next(CALL, function, args, kwargs)
+        before: tuple[int, ...] = ()
         if most := options.get("max_workers"):
             earlier = self._limited.setdefault((function, repr(options)), [])
-            before = tuple(earlier[-most:][:1]) if len(earlier) >= most else ()  # type: ignore[assignment]
+            before = (earlier[-most],) if len(earlier) >= most else ()
             earlier.append(spec.number)
         if (known := self.ledger.steps.get(spec.number)) is not None:
             self._inputs[spec.number] = known.spec.needs[: -len(before) or None]
