@@ -1,0 +1,54 @@
+"""What a `Stream` yields. A transaction is `Begin`, any number of the other events, and `End`."""
+
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+#: schema and table
+Name: TypeAlias = tuple[str, str]
+#: The values of a row as SQL literals, for example ("7", "'a'", "NULL"). Each stores exactly the original value in a
+#: session with utf8mb4, the time zone UTC and backslash escapes. Equal bytes in a column give equal literals.
+Row: TypeAlias = tuple[str, ...]
+Action: TypeAlias = Literal["insert", "update", "delete"]
+
+
+class Begin(Struct, frozen=True):
+    """The start of a transaction. A schema change is a transaction, too."""
+
+    id: str  #: its GTID, or file:offset of its first event if the stream does not use GTIDs
+    time_s: float  #: when it was written, by the clock of the source; it may be rounded down to whole seconds
+
+
+class Rows(Struct, frozen=True):
+    """Changes of rows of one table, in their order."""
+
+    table: Name
+    columns: tuple[str, ...]  #: names of the values in each row
+    action: Action
+    changes: list[tuple[Row | None, Row | None]]  #: each row before and after; None: it does not exist
+
+
+class Statement(Struct, frozen=True):
+    """A statement that was logged as text: usually a schema change. Never BEGIN, COMMIT or SAVEPOINT."""
+
+    schema: str  #: the default schema; "": none
+    sql: str
+    #: the variables of its session that change its meaning, as SQL literals by name; for example sql_mode
+    session: dict[str, str] = {}
+    ansi_quotes: bool = False  #: whether "a" is a name
+    backslash_escapes: bool = True
+
+
+class Unsupported(Struct, frozen=True):
+    """A part of a transaction that cannot be replicated. The stream continues after it."""
+
+    reason: str  #: what it is, and how to prevent it in future
+
+
+class End(Struct, frozen=True):
+    """The end of a transaction, or of events that belong to none. `Stream.position` is now after it."""
+
+    idle: bool = False  #: whether the source has nothing more to send; repeated about every 0.1 s while that lasts
+
+
+Event: TypeAlias = Begin | Rows | Statement | Unsupported | End
