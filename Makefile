@@ -111,6 +111,10 @@ chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2,
 chaos-metadata: dev-setup  ## Test clusters under load whose MariaDB is killed or stopped for a minute
 	TIFLOW_OUTAGE_S=60 $(PY) -m pytest tests/cluster/test_outage.py tests/cluster/test_framework.py -k "database" -s
 
+.PHONY: chaos-replicate
+chaos-replicate: dev-setup  ## Replicate 10,000,000 rows under load while processes and databases are killed; CHAOS_ARGS=--help
+	$(PY) -m tests.replicate.chaos $(CHAOS_ARGS)
+
 .PHONY: mysql_test
 mysql_test: dev-setup  ## Test the metadata database with a real MySQL 9 (as root on Debian: downloads it)
 	scripts/mysql-server.sh
@@ -227,6 +231,11 @@ bench-raft: engine  ## Compare consensus with etcd: commits, failover, large sna
 .PHONY: bench-cvs
 bench-cvs: engine  ## Compare cvs with rsync: many small files, one large file
 	$(PY) -m tests.bench.bench_cvs
+
+.PHONY: bench-replicate
+bench-replicate: dev-setup  ## Compare replicate with mysqldump, and measure changes per second; BENCH_ARGS=--help
+	scripts/mariadb-dump.sh
+	$(PY) -m tests.bench.bench_replicate $(BENCH_ARGS)
 
 .PHONY: bench-meta
 bench-meta: dev-setup  ## Measure checkpoints: writes per second to the masters, and to a private MariaDB

@@ -226,10 +226,8 @@ class MySql(Server):
 
     def _server(self, data: Path) -> Sequence[str]:
         usr = self._root / "usr"
-        (loader,) = (usr / "lib64").glob("ld-linux-*.so.2")
-        (libraries,) = (usr / "lib").glob("*-linux-gnu")
         return [
-            *(str(loader), "--library-path", str(libraries), str(usr / "sbin" / "mysqld")),
+            *command_in(self._root, "sbin/mysqld"),
             "--no-defaults",
             f"--basedir={usr}",
             f"--datadir={data}",
@@ -237,6 +235,14 @@ class MySql(Server):
             "--mysqlx=OFF",
             "--secure-file-priv=NULL",
         ]
+
+
+def command_in(root: Path, program: str) -> list[str]:
+    """Return the command that runs a program below /usr of another root file system."""
+    usr = root / "usr"
+    (loader,) = (usr / "lib64").glob("ld-linux-*.so.2")
+    (libraries,) = (usr / "lib").glob("*-linux-gnu")
+    return [str(loader), "--library-path", str(libraries), str(usr / program)]
 
 
 _templates: dict[type[Server], Path] = {}

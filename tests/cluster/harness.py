@@ -309,13 +309,21 @@ class Cluster:
 
     def signal_member(self, job_id: str, name: str, sig: int = SIGKILL) -> bool:
         """Send a signal to the process of a job master or a worker. Return whether it has one."""
+        for pid in self.member_pids(job_id, name):
+            with suppress(ProcessLookupError):
+                os.kill(pid, sig)
+                return True
+        return False
+
+    def member_pids(self, job_id: str, name: str) -> list[int]:
+        """Return the processes of a job master or a worker."""
         marks = {f"TIFLOW_JOB_ID={job_id}".encode(), f"TIFLOW_GROUP={name}".encode()}
+        pids = []
         for pid in self._left_behind():
             with suppress(OSError):  # the process has ended
                 if marks <= set(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")):
-                    os.kill(pid, sig)
-                    return True
-        return False
+                    pids.append(pid)
+        return pids
 
     def wait_exit(self, name: str) -> int:
         """Wait until a process has ended by itself. Return its exit code."""
