@@ -28,7 +28,7 @@ class Job:
 
     def members(self) -> dict[str, MemberInfo]:
         info = self.handle.info()
-        if info.state in ("finished", "failed", "canceled"):
+        if info.ended:
             raise RuntimeError(f"the job has ended: {info}")
         return {member.name: member for member in info.members}
 
