@@ -17,6 +17,7 @@ GROUP: Final = "tiflow.job_types"
 OWN: Final = {
     "fake": "tiflow.job_types.fake:Fake",
     "cvs": "tiflow.job_types.cvs:Cvs",
+    "replicate": "tiflow.job_types.replicate.job:Replicate",
 }  #: built-in types; found even if tiflow runs from a source directory, without entry points
 
 

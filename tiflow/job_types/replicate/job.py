@@ -1,0 +1,229 @@
+"""The job master of a `replicate` job: runs the prechecks, declares the workers, and reports on the whole."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+from msgspec import Struct, json
+
+from tiflow.errors import NotFound, Unavailable
+from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
+from tiflow.job_types.replicate.checking import begin_check
+from tiflow.job_types.replicate.config import Config
+from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
+from tiflow.job_types.replicate.members import Chunks, Follow
+from tiflow.job_types.replicate.prechecks import describe_findings, run_prechecks
+from tiflow.job_types.replicate.problems import Problem, describe
+from tiflow.job_types.replicate.state import State
+from tiflow.job_types.replicate.status import Overview, Summary, check_of, read_overview, shortened, tables_of
+from tiflow.spec.model import RetryPolicy
+
+POLL_S = 0.25
+TIMEOUT_S = 30.0  #: for an answer of the target
+CONNECT_WAIT_S = 5.0  #: how long a new job waits for a server that does not answer
+SLOT_WAIT_S = 5.0  #: how long a follower waits for a slot before the workers for chunks give up theirs
+OWNER_KEY, WARNINGS_KEY = "owner", "warnings"
+#: a worker fails only if it is killed or has a bug, and each second of backoff is one of lag
+RETRY = RetryPolicy(attempts=0, backoff_s=0.2, backoff_max_s=2)
+
+T = TypeVar("T")
+
+
+class CheckRequest(Struct, forbid_unknown_fields=True):
+    repair: bool = False
+
+
+class SkipRequest(Struct, forbid_unknown_fields=True):
+    source: str | None = None
+
+
+class Replicate(JobMaster):
+    """Copies MySQL or MariaDB databases and follows their changes. docs/replicate.md describes it."""
+
+    kinds = {"follow": Follow, "chunks": Chunks}
+    updatable = tuple(
+        one.encode_name for one in msgspec.structs.fields(Config) if one.name not in ("name", "task_mode", "meta_schema")
+    )
+
+    @classmethod
+    def check(cls, config: dict[str, Any]) -> None:
+        Config.of(config)
+
+    async def on_start(self) -> None:
+        self._settings = Config.of(self.config)
+        self._thread = ThreadPoolExecutor(1, "target")
+        self._state: State | None = None
+        self._problem = Problem("", self.log)
+        self._summary = Summary(self._settings, self.job_id, await self.load(WARNINGS_KEY, []))
+        self._status: dict[str, Any] = {"summary": "running the prechecks", "phase": "prechecks"}
+        self._followers_ran_s = time.monotonic()
+        self._is_ready = False
+        self.report(self._status)
+        self.route("GET", "/status", self._get_status)
+        self.route("GET", "/tables", self._get_tables)
+        self.route("GET", "/check", self._get_check)
+        self.route("POST", "/check", self._post_check)
+        self.route("POST", "/skip", self._post_skip)
+
+    async def on_status(self, worker: WorkerView) -> None:
+        self._summary.see_status(worker, time.monotonic())
+
+    async def run(self) -> dict[str, int]:
+        await self._prepare()
+        self._is_ready = True
+        declared, overview = None, None
+        while True:
+            try:
+                overview = await self._with_state(self._poll)
+                self._problem.clear()
+            except (Blocked, SqlError) as error:
+                self._problem.note(error)
+            if overview is not None:
+                self._publish(overview)
+                if self._settings.task_mode == "full" and overview.phase == "following":
+                    return overview.result()
+                if (wanted := self._wanted_workers(overview)) != declared:
+                    await self.set_workers(declared := wanted)
+            await asyncio.sleep(POLL_S)
+
+    # ---- the start
+
+    async def _prepare(self) -> None:
+        """Run the prechecks for the sources that are new, and create the state. A job that has begun waits for the
+        target for as long as it takes; a new one fails soon, since its address may be wrong."""
+        settings, is_new = self._settings, await self.load(OWNER_KEY) != self.job_id
+        give_up_s = time.monotonic() + CONNECT_WAIT_S
+        while True:
+            try:
+                known = await asyncio.to_thread(_known_sources, settings)
+                if sources := [one for one in settings.mysql_instances if one.source_id not in known]:
+                    findings = await asyncio.to_thread(run_prechecks, settings, sources)
+                    if any(one.is_temporary for one in findings) and time.monotonic() < give_up_s:
+                        await asyncio.sleep(POLL_S)
+                        continue
+                    if any(one.fatal for one in findings):
+                        raise Final(describe_findings(findings))
+                    self._summary.warnings = [str(one) for one in findings]
+                    await self.save(WARNINGS_KEY, self._summary.warnings)
+                await asyncio.to_thread(_create_state, settings, self.job_id, is_new)
+                return await self.save(OWNER_KEY, self.job_id)
+            except (Blocked, SqlError) as error:
+                is_temporary = isinstance(error, SqlError) and error.is_temporary
+                if is_new and not (is_temporary and time.monotonic() < give_up_s):
+                    findings = await asyncio.to_thread(run_prechecks, settings)
+                    raise Final(describe_findings(findings) if any(f.fatal for f in findings) else str(error)) from None
+                self.report(self._status | {"waiting": [describe(error)]})
+                await asyncio.sleep(POLL_S)
+
+    # ---- afterwards
+
+    def _poll(self, state: State) -> Overview:
+        settings = self._settings
+        try:
+            overview = read_overview(state)
+        except SqlError as error:
+            if error.code in NO_SUCH_TABLE:
+                raise Final(f"the schema {state.schema} is gone from the target; restart the job to begin again") from None
+            raise
+        if overview.owner != self.job_id:
+            raise Final(f'the job {overview.owner} has taken over the replication with name = "{settings.name}"')
+        is_due = settings.check_after_copy and settings.task_mode != "incremental" and not overview.check_number
+        if is_due and overview.phase == "following":
+            # rows that were in the target before must not be deleted as extra
+            begin_check(settings, state, repair=not settings.ignores("target_empty"))
+            return read_overview(state)
+        return overview
+
+    def _wanted_workers(self, overview: Overview) -> dict[str, WorkerSpec]:
+        settings, now_s = self._settings, time.monotonic()
+
+        def spec(kind: str, **config: str) -> WorkerSpec:
+            return WorkerSpec({"job": self.config, **config}, kind, settings.worker_selectors, retry=RETRY)
+
+        followers = {f"follow-{one.source_id}": spec("follow", source=one.source_id) for one in settings.mysql_instances}
+        if not any(worker.state == "waiting" for name, worker in self.workers.items() if name in followers):
+            self._followers_ran_s = now_s
+        # Chunks wait for the followers, so they must not take their slots.
+        are_followers_placed = self.workers.keys() >= followers.keys() and now_s < self._followers_ran_s + SLOT_WAIT_S
+        count = settings.pool_size if overview.phase != "following" and are_followers_placed else 0
+        return followers | {f"chunks-{number}": spec("chunks") for number in range(count)}
+
+    def _publish(self, overview: Overview) -> None:
+        status = self._status = self._summary.status(overview, self.workers, self._problem, time.monotonic())
+        self.report(shortened(status))
+        for source, one in status["sources"].items():
+            if one["lag_s"] is not None:
+                self.gauge("replicate_lag_seconds", one["lag_s"], source=source)
+        self.gauge("replicate_waiting", "waiting" in status)
+        self.gauge("replicate_copy_progress", overview.copy_progress)
+        self.gauge("replicate_check_different_rows", overview.different - overview.repaired)
+
+    async def _with_state(self, work: Callable[[State], T]) -> T:
+        def run() -> T:
+            try:
+                if self._state is None:
+                    self._state = State(self._settings, timeout_s=TIMEOUT_S)
+                return work(self._state)
+            except SqlError:
+                if self._state is not None:
+                    self._state.close()
+                self._state = None
+                raise
+
+        return await asyncio.get_running_loop().run_in_executor(self._thread, run)
+
+    # ---- routes
+
+    async def _answer(self, work: Callable[[State], T]) -> T:
+        if not self._is_ready:
+            raise Unavailable("the job is starting; retry")
+        try:
+            return await self._with_state(work)
+        except (Blocked, SqlError) as error:
+            raise Unavailable(str(error)) from None
+
+    async def _get_status(self, request: Request) -> dict[str, Any]:
+        return self._status
+
+    async def _get_tables(self, request: Request) -> dict[str, Any]:
+        return {"tables": await self._answer(tables_of) if self._is_ready else []}
+
+    async def _get_check(self, request: Request) -> dict[str, Any]:
+        if (check := await self._answer(check_of)) is None:
+            raise NotFound(f"no check has run; start one with `tiflow replicate check {self.job_id}`")
+        return check
+
+    async def _post_check(self, request: Request) -> dict[str, Any]:
+        repair = json.decode(request.body or b"{}", type=CheckRequest).repair
+        return {"number": await self._answer(lambda state: begin_check(self._settings, state, repair=repair))}
+
+    async def _post_skip(self, request: Request) -> dict[str, Any]:
+        wanted = json.decode(request.body or b"{}", type=SkipRequest).source
+        stopped = {
+            name.removeprefix("follow-"): worker.status["stopped_at"]
+            for name, worker in self.workers.items()
+            if "stopped_at" in worker.status and wanted in (None, name.removeprefix("follow-"))
+        }
+        if not stopped:
+            which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
+            raise ValueError(f"{which} stopped at a statement that can be skipped; see `tiflow job explain {self.job_id}`")
+        if len(stopped) > 1:
+            raise ValueError(f"several sources have stopped: {', '.join(stopped)}; name one with --source")
+        ((source, at),) = stopped.items()
+        query = "UPDATE sources SET skipped = %s WHERE source = %s"
+        await self._answer(lambda state: state.run(query, at["transaction"], source))
+        self.log.warning("transaction_skipped", source=source, **at)
+        return {"source": source, "skipped": at["statement"]}
+
+
+def _known_sources(config: Config) -> set[str]:
+    with State(config, timeout_s=TIMEOUT_S, use=False) as state:
+        return state.known_sources()
+
+
+def _create_state(config: Config, job_id: str, claim: bool) -> None:
+    with State(config, timeout_s=TIMEOUT_S, use=False) as state:
+        state.create(job_id, claim=claim)
