@@ -1,0 +1,146 @@
+"""Columns of tables, and SQL expressions with which a server turns their values into literals and checksums.
+
+All SQL here is for sessions with utf8mb4, the time zone UTC and backslash escapes.
+"""
+
+import re
+from collections.abc import Container, Sequence
+from typing import Any, Self
+
+from msgspec import Struct
+
+#: The columns of a table in their order, as rows for `Column.of`. Parameters: schema and table.
+COLUMNS_SQL = """
+    SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, CHARACTER_SET_NAME, IS_NULLABLE = 'YES',
+        IFNULL(GENERATION_EXPRESSION, '') <> '', COLUMN_DEFAULT IS NOT NULL OR INSTR(EXTRA, 'auto_increment') > 0
+    FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s ORDER BY ORDINAL_POSITION
+"""
+UTF8 = frozenset({"utf8", "utf8mb3", "utf8mb4"})
+
+_EXACT_NUMBERS = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "year"})
+_FLOATS = frozenset({"float", "double"})
+#: the types whose text needs quotes but no escapes, with their implicit defaults
+_PLAIN = {
+    "date": "0000-00-00",
+    "time": "00:00:00",
+    "datetime": "0000-00-00 00:00:00",
+    "timestamp": "0000-00-00 00:00:00",
+    "uuid": "00000000-0000-0000-0000-000000000000",
+    "inet4": "0.0.0.0",
+    "inet6": "::",
+}
+_MEMBER = re.compile(r"'(?:[^']|'')*'")
+
+
+class Column(Struct, frozen=True):
+    """A column as information_schema describes it."""
+
+    name: str
+    type: str  #: in lower case, for example "int"
+    full_type: str  #: for example "int(10) unsigned"
+    charset: str  #: "": it is not text
+    nullable: bool
+    generated: bool
+    has_default: bool  #: whether an INSERT may omit it
+
+    @classmethod
+    def of(cls, row: Sequence[Any]) -> Self:
+        """Return the column for a row of `COLUMNS_SQL`."""
+        name, kind, full_type, charset, nullable, generated, default = row
+        charset = "" if charset in (None, "binary") else charset
+        optional = bool(default or nullable or generated)
+        return cls(name, kind.lower(), full_type, charset, bool(nullable), bool(generated), optional)
+
+
+def quote_name(name: str) -> str:
+    """Return the name of a schema, table or column in backticks."""
+    return "`" + name.replace("`", "``") + "`"
+
+
+def quote_text(text: str) -> str:
+    """Return a string literal."""
+    return "'" + text.replace("\\", "\\\\").replace("'", "\\'").replace("\0", "\\0") + "'"
+
+
+def invalid_enum(members: Container[str]) -> str:
+    """Return a literal that stores the invalid empty value in an ENUM whose members have these literals.
+
+    Strict mode refuses '' and 0. It accepts the number 0 in a string, unless that is the name of a member.
+    """
+    return next((zero for zero in ("'0'", "'00'", "'000'", "'0000'") if zero not in members), "0")
+
+
+def literal_sql(column: Column) -> str:
+    """Return an expression that gives the value of a column as a literal which stores exactly that value.
+
+    Its result is NULL only if the literal is larger than max_allowed_packet.
+    """
+    name = quote_name(column.name)
+    if column.type in _EXACT_NUMBERS:
+        return f"IFNULL({name}, 'NULL')"
+    if column.type == "bit" or (column.type == "set" and "''" in _members(column)):
+        return f"IFNULL(CAST({name} AS UNSIGNED), 'NULL')"
+    if column.type in _FLOATS:
+        # The product is a DOUBLE, of which all digits are printed. -0 keeps its sign only with an exponent.
+        return f"IFNULL(CONCAT({name} * 1e0, IF({name} = 0, 'e0', '')), 'NULL')"
+    if column.type in _PLAIN:
+        return f"IFNULL(CONCAT('''', {name}, ''''), 'NULL')"
+    if column.charset in UTF8 or column.type == "json":
+        literal = f"QUOTE(CONVERT({name} USING utf8mb4))"
+    else:
+        # Not converted, because some characters do not survive the way to Unicode and back.
+        prefix = f"_{column.charset} " if column.charset else ""
+        literal = f"IF({name} IS NULL, 'NULL', CONCAT('{prefix}X''', HEX(CAST({name} AS BINARY)), ''''))"
+    if column.type == "enum":
+        return f"IF({name} + 0 = 0, {quote_text(invalid_enum(_members(column)))}, {literal})"
+    return literal
+
+
+def can_order(column: Column) -> bool:
+    """Return whether `column > literal` agrees with the order of an index on the column."""
+    return column.type not in ("enum", "set")  # sorted by number, but compared by name
+
+
+def digest_sql(columns: Sequence[Column]) -> str:
+    """Return an expression for the CRC32 of a row. It does not depend on character sets and the width of integers.
+
+    Aggregate it with SUM. With BIT_XOR, values that have changed places between two rows can cancel out.
+    """
+    parts = ", ".join(f"IFNULL({_digest_part(column)}, 'N')" for column in columns)
+    return f"CRC32(CONCAT_WS(',', {parts}))"
+
+
+def _digest_part(column: Column) -> str:
+    """Return an expression for a short ASCII text without commas."""
+    name = quote_name(column.name)
+    if column.type in _EXACT_NUMBERS:
+        return f"{name} + 0"  # without ZEROFILL
+    if column.type == "bit":
+        return f"CAST({name} AS UNSIGNED)"
+    if column.type in _FLOATS:
+        return f"CONCAT({name} + 0e0)"
+    if column.type in _PLAIN:
+        return f"CONCAT({name})"
+    if column.type == "json":
+        # Parsed again, as its copy was: that turns the DECIMAL 1.50 into the DOUBLE 1.5.
+        return f"CRC32(JSON_EXTRACT(CONVERT({name} USING utf8mb4), '$'))"
+    return f"CRC32(CONVERT({name} USING utf8mb4))" if column.charset else f"CRC32({name})"
+
+
+def blank(column: Column) -> str:
+    """Return the literal of the value that ADD COLUMN … NOT NULL without a default gives the existing rows."""
+    if column.type in _EXACT_NUMBERS | _FLOATS | {"bit"}:
+        return "0"
+    if column.type in _PLAIN:
+        return quote_text(_PLAIN[column.type])
+    if column.type == "enum":
+        first = _members(column)[0]
+        return "1" if "?" in first else first  # information_schema shows ? for characters of four bytes
+    if column.type == "binary":
+        return f"X'{'00' * int(column.full_type.partition('(')[2].partition(')')[0])}'"
+    return "'null'" if column.type == "json" else "''"
+
+
+def _members(column: Column) -> list[str]:
+    """Return the literals of the members of an ENUM or SET."""
+    return _MEMBER.findall(column.full_type)
