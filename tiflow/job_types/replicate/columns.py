@@ -4,7 +4,7 @@ All SQL here is for sessions with utf8mb4, the time zone UTC and backslash escap
 """
 
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from typing import Any, Self
 
 from msgspec import Struct
@@ -62,27 +62,20 @@ def quote_text(text: str) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'").replace("\0", "\\0") + "'"
 
 
-def invalid_enum(members: Container[str]) -> str:
-    """Return a literal that stores the invalid empty value in an ENUM whose members have these literals.
-
-    Strict mode refuses '' and 0. It accepts the number 0 in a string, unless that is the name of a member.
-    """
-    return next((zero for zero in ("'0'", "'00'", "'000'", "'0000'") if zero not in members), "0")
-
-
 def literal_sql(column: Column) -> str:
     """Return an expression that gives the value of a column as a literal which stores exactly that value.
 
-    Its result is NULL only if the literal is larger than max_allowed_packet.
+    Its result is NULL only if the literal is larger than max_allowed_packet. The invalid empty value of an
+    ENUM can be stored only without strict mode.
     """
     name = quote_name(column.name)
     if column.type in _EXACT_NUMBERS:
-        return f"IFNULL({name}, 'NULL')"
+        return f"IFNULL({_number_text(name)}, 'NULL')"
     if column.type == "bit" or (column.type == "set" and "''" in _members(column)):
-        return f"IFNULL(CAST({name} AS UNSIGNED), 'NULL')"
+        return f"IFNULL({_number_text(f'CAST({name} AS UNSIGNED)')}, 'NULL')"
     if column.type in _FLOATS:
         # The product is a DOUBLE, of which all digits are printed. -0 keeps its sign only with an exponent.
-        return f"IFNULL(CONCAT({name} * 1e0, IF({name} = 0, 'e0', '')), 'NULL')"
+        return f"IFNULL(CONCAT({_number_text(f'{name} * 1e0')}, IF({name} = 0, 'e0', '')), 'NULL')"
     if column.type in _PLAIN:
         return f"IFNULL(CONCAT('''', {name}, ''''), 'NULL')"
     if column.charset in UTF8 or column.type == "json":
@@ -91,9 +84,14 @@ def literal_sql(column: Column) -> str:
         # Not converted, because some characters do not survive the way to Unicode and back.
         prefix = f"_{column.charset} " if column.charset else ""
         literal = f"IF({name} IS NULL, 'NULL', CONCAT('{prefix}X''', HEX(CAST({name} AS BINARY)), ''''))"
-    if column.type == "enum":
-        return f"IF({name} + 0 = 0, {quote_text(invalid_enum(_members(column)))}, {literal})"
+    if column.type == "enum" and "''" in _members(column):
+        return f"IF({name} + 0 = 0, '0', {literal})"  # the invalid value, which has the same name as that member
     return literal
+
+
+def _number_text(number: str) -> str:
+    # GROUP_CONCAT silently cuts a text to the length that the server has estimated, which is too short for some numbers.
+    return f"CAST({number} AS CHAR(80) CHARSET utf8mb4)"
 
 
 def can_order(column: Column) -> bool:

@@ -126,12 +126,10 @@ class Decoder:
         """Handle an event that belongs to no transaction."""
         if kind == _HEARTBEAT:
             # MySQL also sends heartbeats while it skips the transactions before the start. Those advance.
-            idle = offset == self._offset % 2**32
-            if self._gtids is not None:
-                self._offset = offset
-            yield _IDLE if idle or self._gtids is None else _END
-            return
-        if kind == _ROTATE:
+            if self._gtids is None or offset == self._offset:
+                yield _IDLE
+                return
+        elif kind == _ROTATE:
             self._file, offset = body[8:].decode(), int.from_bytes(body[:8], "little")
         elif kind in _ROWS or kind in (_QUERY, _COMPRESSED_QUERY, _TABLE_MAP, _XID, _XA_PREPARE, _PAYLOAD):
             raise self._error("the position is inside a transaction; start at the beginning of one")

@@ -1,7 +1,9 @@
 """Decodes query events: statements that are logged as text, with the variables of their session."""
 
 import codecs
+import re
 import struct
+from contextlib import suppress
 
 from tiflow.job_types.replicate.binlog.events import Statement, Unsupported
 from tiflow.job_types.replicate.binlog.source import Source
@@ -23,6 +25,8 @@ _CODECS = {
 }
 #: The latin1 of MySQL is cp1252, plus the five bytes that this leaves undefined.
 _LATIN1 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
+#: For CREATE TABLE … SELECT, a server logs its own text. That is UTF-8, but has the character set of the client.
+_GENERATED = re.compile(rb"CREATE (OR REPLACE )?TABLE .* \(\n  ")
 
 
 def query_text(body: bytes, *, compressed: bool) -> bytes:
@@ -67,6 +71,9 @@ def parse_statement(source: Source, body: bytes, text: bytes, time_s: int) -> St
 
 
 def _decode(text: bytes, charset: str) -> str:
+    if _GENERATED.match(text):
+        with suppress(UnicodeDecodeError):
+            return text.decode()
     if charset == "latin1":
         return codecs.charmap_decode(text, "strict", _LATIN1)[0]  # type: ignore[arg-type]
     return text.decode("ascii" if text.isascii() and charset != "swe7" else _CODECS.get(charset, charset))

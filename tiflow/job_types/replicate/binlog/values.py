@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from tiflow.job_types.replicate.binlog import packed
 from tiflow.job_types.replicate.binlog.json import json_text
-from tiflow.job_types.replicate.columns import UTF8, invalid_enum, quote_text
+from tiflow.job_types.replicate.columns import UTF8, quote_text
 
 #: Takes an event and the offset of a value. Returns its literal and the offset after it.
 Reader: TypeAlias = Callable[[bytes, int], tuple[str, int]]
@@ -109,8 +109,8 @@ def string(length_size: int, quote: Quote) -> Reader:
 
 def enum(size: int, members: Sequence[bytes], charset: str) -> Reader:
     """Read an ENUM of `size` bytes."""
-    literals = list(map(quote_in(charset), members))
-    literals.insert(0, invalid_enum(literals))
+    invalid = "0" if b"" in members else "''"  # only a session without strict mode can store it
+    literals = [invalid, *map(quote_in(charset), members)]
     return lambda data, at: (literals[int.from_bytes(data[at : at + size], "little")], at + size)
 
 
