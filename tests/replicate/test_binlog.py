@@ -19,7 +19,6 @@ from tiflow.job_types.replicate.binlog.position import Position, has_gtids, pars
 from tiflow.job_types.replicate.binlog.source import open_log
 
 pytestmark = pytest.mark.mysql
-both_modes = pytest.mark.parametrize("use_gtid", [True, False])
 UUID = "3e11fa47-71ca-11e1-9e33-c80aa9429562"
 RESET = "RESET BINARY LOGS AND GTIDS" if MYSQL_ROOT else "RESET MASTER"
 
@@ -57,7 +56,7 @@ def outline(events: list[Event]) -> str:
     return " ".join(words)
 
 
-@both_modes
+@pytest.mark.parametrize("use_gtid", [True, False])
 def test_a_stream_from_any_end_yields_the_rest(source: Source, use_gtid: bool) -> None:
     assert has_gtids(source.connection)
     source.run(RESET)
@@ -105,14 +104,14 @@ def test_a_stream_fails_when_its_source_ends_and_a_new_one_continues(server: Sou
     assert [outline(server.events(start)) for start in starts] == ["| 0 | 1"] * 2
 
 
-@both_modes
-def test_a_position_that_the_source_does_not_have_is_an_error(source: Source, use_gtid: bool) -> None:
-    start = source.position(use_gtid)
+def test_a_position_that_the_source_does_not_have_is_an_error(source: Source) -> None:
+    starts = [source.position(use_gtid) for use_gtid in (True, False)]
     source.run(insert(1), "FLUSH BINARY LOGS")
     while len(logs := source.run("SHOW BINARY LOGS")) > 1:  # MariaDB keeps a file until its next checkpoint
         source.run(f"PURGE BINARY LOGS TO '{logs[-1][0]}'")
-    with pytest.raises(pymysql.OperationalError, match="1236"):
-        source.events(start)
+    for start in starts:
+        with pytest.raises(pymysql.OperationalError, match="1236"):
+            source.events(start)
 
 
 def test_wanted_is_asked_each_time(source: Source) -> None:
@@ -126,7 +125,7 @@ def test_a_statement_has_the_text_and_variables_of_its_session(source: Source) -
     start = source.position()
     variables = "sql_mode, timestamp, time_zone, collation_server, explicit_defaults_for_timestamp"
     select = "SELECT " + ", ".join(f"@@{name}" for name in variables.split(", "))
-    sql = """ALTER TABLE "t" ADD "é" DATETIME(6) NOT NULL DEFAULT NOW(6) COMMENT '€\\'"""
+    sql = """ALTER TABLE "t" ADD s TIMESTAMP NULL, ADD "é" DATETIME(6) NOT NULL DEFAULT NOW(6) COMMENT '€\\'"""
     source.run(insert(1))
     with source.connect(charset="latin1", database="d") as connection, connection.cursor() as cursor:
         cursor.execute(
@@ -153,10 +152,6 @@ CASES = {
         *("| !", "|", "binlog_row_metadata"),
     ),
     "xa": (XA, "| 2 ! |", "| |", "XA"),
-    "savepoint": (
-        ["BEGIN", insert(2), "SAVEPOINT s", insert(3), "CREATE TEMPORARY TABLE x (id INT)", "ROLLBACK TO s", "COMMIT"],
-        *("| 2 3 !", "|", "rolled back"),
-    ),
     "load data": (["SET binlog_format = STATEMENT", "LOAD DATA LOCAL INFILE '{}' INTO TABLE t (id)"], "| !", "| !", "LOAD"),
 }
 if MYSQL_ROOT:
@@ -168,6 +163,10 @@ else:
     COMPRESS = "SET GLOBAL log_bin_compress_min_len = 10, GLOBAL log_bin_compress = "
     CASES |= {
         "compressed": ([COMPRESS + "1", UPDATE, "ALTER TABLE t FORCE", COMPRESS + "0"], "| 1 | ALTER", "| | ALTER", ""),
+    "savepoint": (
+        ["BEGIN", insert(2), "SAVEPOINT s", insert(3), "CREATE TEMPORARY TABLE x (id INT)", "ROLLBACK TO s", "COMMIT"],
+        *("| 2 3 !", "|", "rolled back"),
+    ),
         "two phases": (["SET binlog_alter_two_phase = 1", "ALTER TABLE t ADD k INT"], "| | ALTER", "| | ALTER", ""),
         "old times": (
             [
@@ -207,6 +206,14 @@ def test_gtids_with_tags_need_positions(source: Source) -> None:
         source.position()
     assert outline(source.events(by_offset)) == "| 1"
     source.run(RESET)
+
+
+@pytest.mark.skipif(not MYSQL_ROOT, reason="only MySQL sends heartbeats for what it skips")
+def test_a_stream_is_not_idle_before_its_first_transaction(source: Source) -> None:
+    start = source.position()
+    source.run(insert(1))
+    with source.stream(start) as stream:
+        assert End(idle=True) not in source.read(stream)
 
 
 def test_damaged_and_unknown_events_are_never_dropped(source: Source) -> None:

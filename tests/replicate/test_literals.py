@@ -49,7 +49,7 @@ KEYS: dict[str, list[str]] = {
     "BIT(1)": ["0", "1"],
     "BIT(13)": ["0", "49", "8191"],
     "BIT(64)": integers(64, signed=False),
-    "FLOAT": ["0", "0.1", "16777215", "1e-45", "-3.4028234e38", "1.2345678", "-1.2345678e-15"],
+    "FLOAT": ["0", "0.1", "16777215", "1e-45", "-3.4028234e38", "1.2345678", "-1.2345678e-35"],
     "FLOAT(7,3)": ["0.1", "-9999.999", "1.234"],
     "DOUBLE": ["0.1", "5e-324", "-1.7976931348623157e308", "-1.2345678901234567e-15", "-2.2250738585072014e-308"],
     "DOUBLE(20,2)": ["0.1", "-123456789012345.67"],
@@ -251,16 +251,18 @@ def test_text_is_converted_to_the_character_set_of_the_target(source: Source) ->
 
 
 def test_literals_of_keys_find_their_rows_in_the_order_of_the_index(source: Source) -> None:
-    for kind, values in KEYS.items():
-        source.run("DROP TABLE IF EXISTS t", f"CREATE TABLE t (k {kind} NOT NULL PRIMARY KEY, n INT)")
-        start = source.position()
-        source.run("INSERT IGNORE INTO t VALUES " + ", ".join(f"({value}, {n})" for n, value in enumerate(values)))
-        followed = {int(r[1]): r[0] for e in source.events(start) if isinstance(e, Rows) for _, r in e.changes if r}
-        column = columns_of(source, "t")[0]
-        rows = source.run(f"SELECT CONCAT({literal_sql(column)}), n FROM t ORDER BY k")
+    start = source.position()
+    for number, (kind, values) in enumerate(KEYS.items()):
+        source.run(f"CREATE TABLE t{number} (k {kind} NOT NULL PRIMARY KEY, n INT)")
+        source.run(f"INSERT IGNORE INTO t{number} VALUES " + ", ".join(f"({v}, {n})" for n, v in enumerate(values)))
+    for kind, event in zip(KEYS, (event for event in source.events(start) if isinstance(event, Rows)), strict=True):
+        table = event.table[1]
+        followed = {int(row[1]): row[0] for _, row in event.changes if row}
+        column = columns_of(source, table)[0]
+        rows = source.run(f"SELECT {literal_sql(column)}, n FROM {table} ORDER BY k")
         order = [(n,) for _, n in rows]
         for literals in [literal for literal, _ in rows], [followed[n] for _, n in rows]:
-            select = "SELECT n FROM t {} WHERE k {} ORDER BY k"
+            select = f"SELECT n FROM {table} {{}} WHERE k {{}} ORDER BY k"
             for hint in "FORCE INDEX (PRIMARY)", "IGNORE INDEX (PRIMARY)":
                 assert source.run(select.format(hint, f"IN ({', '.join(literals)})")) == order, kind
                 for index, literal in enumerate(literals):
@@ -276,8 +278,10 @@ def test_literals_of_keys_find_their_rows_in_the_order_of_the_index(source: Sour
 def test_digests_differ_exactly_when_values_do(source: Source) -> None:
     pairs = ["NULL, ''", "'', NULL", "'', ''", "'NULL', ''", "'N', ''", "'a', ''", "'', 'a'", "'A', ''", "'a ', ''"]
     rows = [f"({pair}, 1, 23, 1)" for pair in pairs] + ["('', '', 12, 3, 1)", "('', '', 1, 23, 1.0000001)"]
-    source.run("CREATE TABLE t (a VARCHAR(9), b TEXT, c TINYINT ZEROFILL, d INT, e FLOAT)")
-    source.run("CREATE TABLE u (a TEXT CHARSET utf16, b TEXT CHARSET latin1, c BIGINT, d TINYINT, e FLOAT)")
+    doubles = ("NULL", "0", "2", "-1", "1.0000000000000002", "5e-324", "1e-323", "1.7976931348623157e308")
+    rows += [f"('', '', 1, 23, {double})" for double in (*doubles, "1.7976931348623155e308")]
+    source.run("CREATE TABLE t (a VARCHAR(9), b TEXT, c TINYINT ZEROFILL, d INT, e DOUBLE)")
+    source.run("CREATE TABLE u (a TEXT CHARSET utf16, b TEXT CHARSET latin1, c BIGINT, d TINYINT, e DOUBLE)")
     source.run(*(f"INSERT INTO {table} VALUES {', '.join(rows)}" for table in "tu"))
     digests = [source.run(f"SELECT {digest_sql(columns_of(source, 't'))} FROM {table}") for table in "tu"]
     assert digests[0] == digests[1]

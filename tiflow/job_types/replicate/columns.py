@@ -74,8 +74,8 @@ def literal_sql(column: Column) -> str:
     if column.type == "bit" or (column.type == "set" and "''" in _members(column)):
         return f"IFNULL({_number_text(f'CAST({name} AS UNSIGNED)')}, 'NULL')"
     if column.type in _FLOATS:
-        # The product is a DOUBLE, of which all digits are printed. -0 keeps its sign only with an exponent.
-        return f"IFNULL(CONCAT({_number_text(f'{name} * 1e0')}, IF({name} = 0, 'e0', '')), 'NULL')"
+        # -0 keeps its sign only with an exponent.
+        return f"IFNULL(IF({name} = 0, CONCAT({name} * 1e0, 'e0'), {_float_text(column)}), 'NULL')"
     if column.type in _PLAIN:
         return f"IFNULL(CONCAT('''', {name}, ''''), 'NULL')"
     if column.charset in UTF8 or column.type == "json":
@@ -90,8 +90,16 @@ def literal_sql(column: Column) -> str:
 
 
 def _number_text(number: str) -> str:
-    # GROUP_CONCAT silently cuts a text to the length that the server has estimated, which is too short for some numbers.
+    # GROUP_CONCAT silently cuts a text to the length that the server expects, which is too short for some numbers.
     return f"CAST({number} AS CHAR(80) CHARSET utf8mb4)"
+
+
+def _float_text(column: Column) -> str:
+    name = quote_name(column.name)
+    if column.type == "double" and "(" not in column.full_type:
+        return _number_text(name)
+    # Other columns print too few digits. A product is a DOUBLE, but MySQL rounds it to 22 characters with the sign.
+    return f"CONCAT(IF({name} < 0, '-', ''), {_number_text(f'ABS({name} * 1e0)')})"
 
 
 def can_order(column: Column) -> bool:
@@ -116,7 +124,10 @@ def _digest_part(column: Column) -> str:
     if column.type == "bit":
         return f"CAST({name} AS UNSIGNED)"
     if column.type in _FLOATS:
-        return f"CONCAT({name} + 0e0)"
+        # Servers print these differently, so use an exponent and an exact mantissa. 0.999 keeps POW in range.
+        exponent = f"FLOOR(LOG2(ABS({name})) * 0.999)"
+        mantissa = f"CAST({name} / POW(2, {exponent}) * POW(2, 56) AS SIGNED)"
+        return f"IF({name} = 0, '0', CONCAT({mantissa}, 'p', {exponent}))"
     if column.type in _PLAIN:
         return f"CONCAT({name})"
     if column.type == "json":
