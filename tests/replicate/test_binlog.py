@@ -62,7 +62,15 @@ def test_a_stream_from_any_end_yields_the_rest(source: Source, use_gtid: bool) -
     source.run(RESET)
     start = source.position(use_gtid)
     assert start.gtids == ("" if use_gtid else None)
-    source.run(insert(1), "BEGIN", insert(2), "SAVEPOINT s", "UPDATE t SET id = 3 WHERE id = 2", "COMMIT", "FLUSH BINARY LOGS")
+    source.run(
+        insert(1),
+        "BEGIN",
+        insert(2),
+        "SAVEPOINT s",
+        "UPDATE t SET id = 3 WHERE id = 2",
+        "COMMIT",
+        "FLUSH BINARY LOGS",
+    )
     source.run("CREATE TABLE m (id INT) ENGINE=MyISAM", insert(4, "m"), "SET GLOBAL binlog_checksum = NONE")
     source.run("CREATE TABLE u SELECT * FROM t", "SET GLOBAL binlog_checksum = CRC32")
     other_origin = f"SET gtid_next = '{UUID}:5'" if MYSQL_ROOT else "SET gtid_domain_id = 7"
@@ -152,7 +160,12 @@ CASES = {
         *("| !", "|", "binlog_row_metadata"),
     ),
     "xa": (XA, "| 2 ! |", "| |", "XA"),
-    "load data": (["SET binlog_format = STATEMENT", "LOAD DATA LOCAL INFILE '{}' INTO TABLE t (id)"], "| !", "| !", "LOAD"),
+    "load data": (
+        ["SET binlog_format = STATEMENT", "LOAD DATA LOCAL INFILE '{}' INTO TABLE t (id)"],
+        "| !",
+        "| !",
+        "LOAD",
+    ),
 }
 if MYSQL_ROOT:
     CASES |= {
@@ -162,11 +175,24 @@ if MYSQL_ROOT:
 else:
     COMPRESS = "SET GLOBAL log_bin_compress_min_len = 10, GLOBAL log_bin_compress = "
     CASES |= {
-        "compressed": ([COMPRESS + "1", UPDATE, "ALTER TABLE t FORCE", COMPRESS + "0"], "| 1 | ALTER", "| | ALTER", ""),
-    "savepoint": (
-        ["BEGIN", insert(2), "SAVEPOINT s", insert(3), "CREATE TEMPORARY TABLE x (id INT)", "ROLLBACK TO s", "COMMIT"],
-        *("| 2 3 !", "|", "rolled back"),
-    ),
+        "compressed": (
+            [COMPRESS + "1", UPDATE, "ALTER TABLE t FORCE", COMPRESS + "0"],
+            "| 1 | ALTER",
+            "| | ALTER",
+            "",
+        ),
+        "savepoint": (
+            [
+                "BEGIN",
+                insert(2),
+                "SAVEPOINT s",
+                insert(3),
+                "CREATE TEMPORARY TABLE x (id INT)",
+                "ROLLBACK TO s",
+                "COMMIT",
+            ],
+            *("| 2 3 !", "|", "rolled back"),
+        ),
         "two phases": (["SET binlog_alter_two_phase = 1", "ALTER TABLE t ADD k INT"], "| | ALTER", "| | ALTER", ""),
         "old times": (
             [

@@ -233,7 +233,9 @@ def test_the_invalid_value_of_an_enum_survives_only_without_strict_mode(source: 
     replicate(source, "INSERT INTO t VALUES (1, 'x', 'x'), (2, '0', '')")
     source.run(f"SET sql_mode = '{STRICT}'")
     ((literal,),) = source.run(f"SELECT {literal_sql(columns_of(source, 't')[1])} FROM t WHERE id = 1")
-    assert source.run("CREATE INDEX i ON t (c0)", f"SELECT id FROM t FORCE INDEX (i) WHERE c0 IN ({literal})") == [(1,)]
+    assert source.run("CREATE INDEX i ON t (c0)", f"SELECT id FROM t FORCE INDEX (i) WHERE c0 IN ({literal})") == [
+        (1,)
+    ]
     with pytest.raises(pymysql.DataError):
         source.run(f"INSERT INTO t (id, c0) VALUES (3, {literal})")
 
@@ -291,7 +293,9 @@ def test_digests_differ_exactly_when_values_do(source: Source) -> None:
 def test_blank_is_the_value_that_a_new_column_gives_old_rows(source: Source) -> None:
     types = [kind for kind in TYPES if kind not in ("GEOMETRY", "VECTOR(2)") and (MYSQL_ROOT or kind != "JSON")]
     added = ", ".join(f"ADD c{index} {kind} NOT NULL" for index, kind in enumerate(types))
-    source.run("CREATE TABLE t (id INT)", "INSERT INTO t VALUES (0)", f"ALTER TABLE t {added}", "CREATE TABLE u LIKE t")
+    source.run(
+        "CREATE TABLE t (id INT)", "INSERT INTO t VALUES (0)", f"ALTER TABLE t {added}", "CREATE TABLE u LIKE t"
+    )
     source.run(f"INSERT INTO u VALUES ({', '.join(map(blank, columns_of(source, 't')))})")
     assert contents(source, "u") == contents(source, "t")
 

@@ -212,7 +212,9 @@ class Decoder:
         return statement, not self._until_commit
 
     def _error(self, problem: str) -> pymysql.OperationalError:
-        return pymysql.OperationalError(CANNOT_READ_LOG, f"cannot read the binary log after {self.position}: {problem}")
+        return pymysql.OperationalError(
+            CANNOT_READ_LOG, f"cannot read the binary log after {self.position}: {problem}"
+        )
 
 
 def _other(kind: int, flags: int) -> Unsupported | None:

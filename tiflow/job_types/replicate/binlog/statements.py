@@ -20,7 +20,11 @@ _START_ALTER, _COMMIT_ALTER, _ROLLBACK_ALTER = 2, 4, 8
 #: the character sets that Python knows by another name
 _CODECS = {
     **dict.fromkeys(("utf8mb3", "utf8mb4", "binary"), "utf-8"),
-    **{"latin5": "iso8859-9", "latin7": "iso8859-13", "koi8r": "koi8-r", "koi8u": "koi8-u", "macce": "mac-latin2"},
+    "latin5": "iso8859-9",
+    "latin7": "iso8859-13",
+    "koi8r": "koi8-r",
+    "koi8u": "koi8-u",
+    "macce": "mac-latin2",
     "euckr": "cp949",
 }
 #: The latin1 of MySQL is cp1252, plus the five bytes that this leaves undefined.
