@@ -250,7 +250,7 @@ def test_damaged_and_unknown_events_are_never_dropped(source: Source) -> None:
     raw: list[bytes] = []
     with closing(connection):
         while sum(event[4] == 16 for event in raw) < 2:
-            raw.append(connection._read_packet().get_all_data()[1:])  # type: ignore[attr-defined]
+            raw.append(connection._read_packet().get_all_data()[1:])  # type: ignore[no-untyped-call]
     kinds = [event[4] for event in raw]
     rows, commit = kinds.index(16) - 1, kinds.index(16)
     begin = next(index for index, kind in enumerate(kinds) if kind in (33, 162))

@@ -118,7 +118,8 @@ def _file_number(file: str) -> int:
 
 def server_version(connection: "pymysql.Connection[Any]") -> tuple[bool, tuple[int, ...]]:
     """Return whether the server is MariaDB, and its version, without a query."""
-    text = connection.get_server_info().removeprefix("5.5.5-")  # a prefix of MariaDB 10, for old clients
+    text: str = connection.get_server_info()  # type: ignore[no-untyped-call]
+    text = text.removeprefix("5.5.5-")  # a prefix of MariaDB 10, for old clients
     return "MariaDB" in text, tuple(int(number) for number in re.findall(r"\d+", text)[:3])
 
 

@@ -79,7 +79,7 @@ def _decode(text: bytes, charset: str) -> str:
         with suppress(UnicodeDecodeError):
             return text.decode()
     if charset == "latin1":
-        return codecs.charmap_decode(text, "strict", _LATIN1)[0]  # type: ignore[arg-type]
+        return codecs.charmap_decode(text, "strict", _LATIN1)[0]
     return text.decode("ascii" if text.isascii() and charset != "swe7" else _CODECS.get(charset, charset))
 
 

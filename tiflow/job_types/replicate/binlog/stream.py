@@ -46,7 +46,8 @@ class Stream:
     def _packets(self) -> Iterator[bytes]:
         connection = self._connection
         while connection.open:
-            packet = connection._read_packet().get_all_data()  # type: ignore[attr-defined]  # no public method does this
+            # PyMySQL has no public method for this. The library uses the same one.
+            packet = connection._read_packet().get_all_data()  # type: ignore[no-untyped-call]
             if packet[0]:  # the server shuts down
                 break
             yield packet[1:]
