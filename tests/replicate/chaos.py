@@ -37,8 +37,8 @@ def say(text: object) -> None:
     console.print(f"{time.monotonic() - started_s:6.1f}  {text}")
 
 
-class Claims(Threads):
-    """Records the lag that the job reports."""
+class Observer(Threads):
+    """Records the lag that the job reports, and prints each of its errors once."""
 
     def __init__(self, job: Job) -> None:
         super().__init__()
@@ -46,9 +46,15 @@ class Claims(Threads):
         self._add(self._read, job)
 
     def _read(self, job: Job) -> None:
+        seen = {""}
         while not self._stopped.wait(0.25):
-            lag_s = job.status().get("lag_s")
-            self.claims.append(Claim(time.monotonic(), lag_s))
+            members = job.members()
+            status = members["master"].status if "master" in members else {}
+            self.claims.append(Claim(time.monotonic(), status.get("lag_s")))
+            errors = {member.error for member in members.values()} | {status.get("last_error", {}).get("message", "")}
+            for error in errors - seen:
+                say(f"  the job reports: {error[:300]}")
+            seen |= errors
 
 
 def schedule(job: Job, kinds: Sequence[str], seconds: float, random: Random) -> Iterator[tuple[str, bool]]:
@@ -77,23 +83,22 @@ def wait_low(job: Job, heartbeat: Heartbeat, since_s: float, calm_s: float) -> f
 def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, random: Random) -> list[str]:
     """Cause faults, one after the other, and print the recoveries. Return those that were too slow."""
     recoveries: list[Recovery] = []
-    with Heartbeat(job.servers) as heartbeat:
+    with Heartbeat(job.servers) as heartbeat, Observer(job) as observer:
         first_s = wait_low(job, heartbeat, time.monotonic(), 0)
         say("the first heartbeat has arrived")
-        with Claims(job) as claims:
-            for kind, copying in schedule(job, kinds, seconds, random):
-                if (hit := FAULTS[kind](job, random)) is None:
-                    continue
-                job.wait(f"a restart after the fault {kind}", hit.is_over, GIVE_UP_S, every_s=0.25)
-                recovered_s = wait_low(job, heartbeat, hit.accepts_s or hit.at_s, CALM_S)
-                recoveries.append(Recovery(kind, copying, hit, recovered_s))
-                # they delay the target, too
-                also = [sql[:24] for at_s, sql in load.history if hit.at_s - 1 < at_s < recovered_s]
-                say(f"{recoveries[-1]}{f'; meanwhile {also}' if also else ''}")
+        for kind, copying in schedule(job, kinds, seconds, random):
+            if (hit := FAULTS[kind](job, random)) is None:
+                continue
+            job.wait(f"a restart after the fault {kind}", hit.is_over, GIVE_UP_S, every_s=0.25)
+            recovered_s = wait_low(job, heartbeat, hit.accepts_s or hit.at_s, CALM_S)
+            recoveries.append(Recovery(kind, copying, hit, recovered_s))
+            # they delay the target, too
+            also = [sql[:24] for at_s, sql in load.history if hit.at_s - 1 < at_s < recovered_s]
+            say(f"{recoveries[-1]}{f'; meanwhile {also}' if also else ''}")
     samples = [sample for sample in heartbeat.samples if sample.at_s >= first_s]
     console.print(report.recovery_table(recoveries))
     console.print(report.lag_between_faults(samples, recoveries))
-    console.print(report.claimed_lag(claims.claims, samples, recoveries))
+    console.print(report.claimed_lag([one for one in observer.claims if one.at_s >= first_s], samples, recoveries))
     return [f"slow recovery: {one}" for one in recoveries if one.took_s > GOAL_S]
 
 

@@ -84,7 +84,8 @@ class _Comparison:
         self._model = {
             name: column
             for name, column in first.columns.items()
-            if all(name in one.columns for one in self._shards) and (name in first.mapping.written or name in self._key)
+            if all(name in one.columns for one in self._shards)
+            and (name in first.mapping.written or name in self._key)
         }
         self._keeps_rows = any(servers.rules[one.table.source].keeps_rows(one.name) for one in self._shards)
 

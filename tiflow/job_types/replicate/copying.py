@@ -82,7 +82,9 @@ def _refuse_conflicts(servers: Servers, shard: Shard, keys: set[Row]) -> None:
 
 def _first_missing(servers: Servers, shard: Shard, keys: list[Row]) -> Row | None:
     table = quote_table(shard.table.target)
-    if sum(servers.state.value(f"SELECT COUNT(*) FROM {table} WHERE {one}") for one in shard.in_target(keys)) == len(keys):
+    if sum(servers.state.value(f"SELECT COUNT(*) FROM {table} WHERE {one}") for one in shard.in_target(keys)) == len(
+        keys
+    ):
         return None
     if len(keys) == 1:
         return keys[0]

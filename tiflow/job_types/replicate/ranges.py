@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.job_types.replicate.binlog.events import Name, Row
 from tiflow.job_types.replicate.columns import Column, can_order, digest_sql, literal_sql, quote_name, quote_text
-from tiflow.job_types.replicate.database import Again, Blocked, Database, quote_table, show_table
+from tiflow.job_types.replicate.database import Blocked, Database, quote_table, show_table
 from tiflow.job_types.replicate.rules import Destination
 from tiflow.job_types.replicate.state import Bounds, Table
 from tiflow.job_types.replicate.tables import Definition, Mapping, among, between, logs_cascades, read_definition
@@ -53,7 +53,10 @@ class Side:
     def digest(self, model: dict[str, Column]) -> str:
         """Return an expression for the checksum of a row, as if its columns had the types of the model."""
         return digest_sql(
-            [replace(one, name=self.columns[name].name, charset=self.columns[name].charset) for name, one in model.items()]
+            [
+                replace(one, name=self.columns[name].name, charset=self.columns[name].charset)
+                for name, one in model.items()
+            ]
         )
 
     def checksum(self, model: dict[str, Column], condition: str) -> tuple[int, int]:
@@ -90,7 +93,9 @@ class Shard(Side):
         super().__init__(source, table.name, {new: definition.columns[old] for new, old in mapping.origins.items()})
         self.key = source_key(definition, mapping)
         #: changes if the order of the rows does
-        self.order = repr([(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one])
+        self.order = repr(
+            [(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one]
+        )
         #: the part of the key of the target that differs from row to row
         self.identity = [name for name in mapping.key if name in mapping.origins]
         foreign = source.rows(

@@ -139,7 +139,9 @@ class Mapping:
                 f"{', '.join(missing)}. Add them, or name them in ignore-columns or rename-columns of a route.",
                 table=source,
             )
-        if not (keys := [key for key in target.keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]):
+        if not (
+            keys := [key for key in target.keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
+        ):
             raise Blocked(
                 f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of columns "
                 "that are NOT NULL, and none of them may be ignored. Add one, or put the table into ignore-tables.",
