@@ -100,7 +100,8 @@ class Catalog:
             rows.columns,
             self._foreign_keys,
             overwrite=self.config.safe_mode or bool(table.overwrite),
-            is_partial=self.rules.skips(name, "insert") or any(e.insert_value_expr for e in self.rules.expressions(name)),
+            is_partial=self.rules.skips(name, "insert")
+            or any(e.insert_value_expr for e in self.rules.expressions(name)),
         )
 
     # ---- new tables
@@ -178,7 +179,9 @@ class Catalog:
         target = self.rules.destination(name).table
         if read_definition(self.state, target) is None:
             return True
-        may_have_rows = self.config.ignores("target_empty") or self.rules.keeps_rows(name) or self.state.shards(target)
+        may_have_rows = (
+            self.config.ignores("target_empty") or self.rules.keeps_rows(name) or self.state.shards(target)
+        )
         if not may_have_rows and has_rows(self.state, target):
             raise Blocked(
                 f"{show_table(name)} is to be copied, but {show_table(target)} in the target has rows. Drop or empty it.",

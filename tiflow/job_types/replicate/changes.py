@@ -108,6 +108,18 @@ class Step(Struct, frozen=True):
             sql += " ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in names)
         return sql
 
+    def count_invalid_enums(self) -> int:
+        """Return how many of the written values may be the invalid one of an ENUM."""
+        mapping = self.shape.mapping
+        rows = (
+            [self.assigned]
+            if self.assigned
+            else [dict(zip(mapping.written, self.shape.values_of(row), strict=False)) for row in self.rows]
+        )
+        enums = [name for name in mapping.written if mapping.target.columns[name].type == "enum"]
+        count = sum(row.get(name) in ("''", "0") for row in rows for name in enums)
+        return 2 * count if self.verb == "upsert" else count  # it sets each value twice
+
     def key(self) -> str:
         """Return the key of the first row, for a message."""
         return show_key(self.shape.mapping.key, self.shape.key_of(self.rows[0]))

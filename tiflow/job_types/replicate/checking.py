@@ -5,6 +5,7 @@ read, several times in a row. A row that changes meanwhile is written by the fol
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TypeAlias
 
 from msgspec import json
@@ -84,7 +85,8 @@ class _Comparison:
         self._model = {
             name: column
             for name, column in first.columns.items()
-            if all(name in one.columns for one in self._shards) and (name in first.mapping.written or name in self._key)
+            if all(name in one.columns for one in self._shards)
+            and (name in first.mapping.written or name in self._key)
         }
         self._keeps_rows = any(servers.rules[one.table.source].keeps_rows(one.name) for one in self._shards)
 
@@ -146,7 +148,7 @@ class _Comparison:
             raise TooLarge(shard, count)
         try:
             if count:
-                self._servers.state.run(replace)
+                self._servers.state.write(replace, partial(shard.count_invalid_enums, condition))
         except SqlError as error:
             raise error if error.is_temporary else rejected_row(shard.name, "", error) from None
 

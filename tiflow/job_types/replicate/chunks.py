@@ -5,24 +5,20 @@ A chunk is locked, written and deleted in one transaction of the target. So a wo
 
 import threading
 import time
-from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.job_types.replicate.binlog.position import Position
 from tiflow.job_types.replicate.checking import check_chunk
 from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.copying import copy_chunk
-from tiflow.job_types.replicate.database import DISCONNECTED, Again, Blocked, Database, SqlError, too_large
-from tiflow.job_types.replicate.lanes import earliest
+from tiflow.job_types.replicate.database import DISCONNECTED, Again, Blocked, SqlError, too_large
 from tiflow.job_types.replicate.problems import RETRY_S, Problem
 from tiflow.job_types.replicate.ranges import Shard, Side, TooLarge
-from tiflow.job_types.replicate.rules import Rules
 from tiflow.job_types.replicate.servers import Behind, Servers
 from tiflow.job_types.replicate.state import Bounds, Chunk, State, Table, as_json
-from tiflow.job_types.replicate.tables import read_target, show_key
+from tiflow.job_types.replicate.tables import show_key
 
 FIRST_ROWS, ROWS_MAX = 2_000, 20_000  #: of a chunk
 CHUNK_S = 0.25  #: how long the statements of a chunk should take: changes of its rows wait for them
@@ -44,7 +40,10 @@ class ChunkWorker:
 
     def problems(self) -> list[Problem]:
         now_s = time.monotonic()
-        return [self._problem, *(problem for problem, due_s in list(self._failed.values()) if now_s < due_s + SHOWN_S)]
+        return [
+            self._problem,
+            *(problem for problem, due_s in list(self._failed.values()) if now_s < due_s + SHOWN_S),
+        ]
 
     def run(self) -> None:
         """Work until `stopping` is set."""
@@ -100,7 +99,13 @@ class ChunkWorker:
                 state.add_chunk(table.id, table.source, chunk.kind)
             return 0
         if not chunk.size or (self._races.get(chunk.id, 0) >= 3 and chunk.size > 1):
-            self._cut(state, chunk, shard, shard, max(1, chunk.size // PIECES) if chunk.size else sizes.get(kind, FIRST_ROWS))
+            self._cut(
+                state,
+                chunk,
+                shard,
+                shard,
+                max(1, chunk.size // PIECES) if chunk.size else sizes.get(kind, FIRST_ROWS),
+            )
             return 0
         start_s = time.monotonic() - servers.waited_s
         state.run("SAVEPOINT chunk")
@@ -116,7 +121,9 @@ class ChunkWorker:
             return 0
         copied = rows if chunk.kind == "copy" else 0
         # A schema change that the chunk may have seen is applied by now, and has raised the version.
-        if not state.rows("SELECT 1 FROM `tables` WHERE id = %s AND version = %s FOR UPDATE", table.id, table.version):
+        if not state.rows(
+            "SELECT 1 FROM `tables` WHERE id = %s AND version = %s FOR UPDATE", table.id, table.version
+        ):
             raise Again
         state.run("UPDATE `tables` SET rows_copied = rows_copied + %s WHERE id = %s", copied, table.id)
         fitting = int(rows * CHUNK_S / max(time.monotonic() - servers.waited_s - start_s, 1e-3))

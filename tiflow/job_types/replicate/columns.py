@@ -12,7 +12,8 @@ from msgspec import Struct
 #: The columns of a table in their order, as rows for `Column.of`. Parameters: schema and table.
 COLUMNS_SQL = """
     SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, CHARACTER_SET_NAME, IS_NULLABLE = 'YES',
-        IFNULL(GENERATION_EXPRESSION, '') <> '', COLUMN_DEFAULT IS NOT NULL OR INSTR(EXTRA, 'auto_increment') > 0
+        IFNULL(GENERATION_EXPRESSION, '') <> '', COLUMN_DEFAULT IS NOT NULL OR INSTR(EXTRA, 'auto_increment') > 0,
+        IFNULL(COLLATION_NAME, '')
     FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s ORDER BY ORDINAL_POSITION
 """
 UTF8 = frozenset({"utf8", "utf8mb3", "utf8mb4"})
@@ -42,14 +43,15 @@ class Column(Struct, frozen=True):
     nullable: bool
     generated: bool
     has_default: bool  #: whether an INSERT may omit it
+    collation: str = ""
 
     @classmethod
     def of(cls, row: Sequence[Any]) -> Self:
         """Return the column for a row of `COLUMNS_SQL`."""
-        name, kind, full_type, charset, nullable, generated, default = row
+        name, kind, full_type, charset, nullable, generated, default, collation = row
         charset = "" if charset in (None, "binary") else charset
         optional = bool(default or nullable or generated)
-        return cls(name, kind.lower(), full_type, charset, bool(nullable), bool(generated), optional)
+        return cls(name, kind.lower(), full_type, charset, bool(nullable), bool(generated), optional, collation)
 
 
 def quote_name(name: str) -> str:

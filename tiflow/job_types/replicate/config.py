@@ -241,7 +241,12 @@ def _source_mistakes(config: Config) -> Iterator[str]:
         if source.source_id in ids[:index]:
             yield f"{at}.source-id = {source.source_id!r:.80}: is used twice; give each source its own"
         for key, names, table, rules in (
-            ("block-allow-list", filter(None, [source.block_allow_list]), "block-allow-list", config.block_allow_list),
+            (
+                "block-allow-list",
+                filter(None, [source.block_allow_list]),
+                "block-allow-list",
+                config.block_allow_list,
+            ),
             ("route-rules", source.route_rules, "routes", config.routes),
             ("filter-rules", source.filter_rules, "filters", config.filters),
             ("expression-filters", source.expression_filters, "expression-filter", config.expression_filter),

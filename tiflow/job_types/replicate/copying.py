@@ -7,6 +7,7 @@
 """
 
 import re
+from functools import partial
 
 from tiflow.job_types.replicate.binlog.events import Row
 from tiflow.job_types.replicate.columns import quote_name
@@ -40,7 +41,9 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
         return 0
     first = quote_name(shard.mapping.written[0])
     try:
-        inserted = servers.state.run(f"{insert} ON DUPLICATE KEY UPDATE {first} = {first}")
+        inserted = servers.state.write(
+            f"{insert} ON DUPLICATE KEY UPDATE {first} = {first}", partial(shard.count_invalid_enums, condition)
+        )
     except SqlError as error:
         if error.is_temporary:
             raise
@@ -82,7 +85,9 @@ def _refuse_conflicts(servers: Servers, shard: Shard, keys: set[Row]) -> None:
 
 def _first_missing(servers: Servers, shard: Shard, keys: list[Row]) -> Row | None:
     table = quote_table(shard.table.target)
-    if sum(servers.state.value(f"SELECT COUNT(*) FROM {table} WHERE {one}") for one in shard.in_target(keys)) == len(keys):
+    if sum(servers.state.value(f"SELECT COUNT(*) FROM {table} WHERE {one}") for one in shard.in_target(keys)) == len(
+        keys
+    ):
         return None
     if len(keys) == 1:
         return keys[0]

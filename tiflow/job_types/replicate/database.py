@@ -3,7 +3,7 @@
 import os
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from typing import Any, Self
@@ -22,7 +22,7 @@ DEAD_PEER_S = 6  #: a machine that acknowledges no packet for this long is taken
 SQL_MODE = "STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES,NO_ENGINE_SUBSTITUTION"
 
 # error numbers of the servers
-DUPLICATE_KEY, BINLOG_UNREADABLE = 1062, 1236
+DUPLICATE_KEY, BINLOG_UNREADABLE, TRUNCATED, DEPRECATED = 1062, 1236, 1265, 1287
 NO_SUCH_TABLE = (1049, 1051, 1146)
 DENIED = (1044, 1045, 1142, 1143, 1227, 1698)
 CONFLICT = (1205, 1213, 1412)  # a lock was not granted, or the table has changed
@@ -182,6 +182,27 @@ class Database:
     def run(self, sql: str, *values: Any) -> int:
         """Run a statement, and return the number of rows that it has changed."""
         return self._execute(sql, values)[0]
+
+    def write(self, sql: str, count_invalid_enums: Callable[[], int]) -> int:
+        """Run a statement that writes rows, in a transaction. Return the number of rows that it has changed.
+
+        A source may have the invalid empty value of an ENUM, which strict mode refuses. So that error is accepted
+        for as many values as the function counts.
+        """
+        try:
+            return self.run(sql)
+        except SqlError as error:
+            if error.code != TRUNCATED or not (expected := count_invalid_enums()):
+                raise
+            self.run("SAVEPOINT strict")
+            with self.session_like({"sql_mode": repr(SQL_MODE.removeprefix("STRICT_ALL_TABLES,"))}):
+                count = self.run(sql)
+                warnings = self.warnings
+                notes = sum(row[1] == DEPRECATED for row in self.rows("SHOW WARNINGS"))
+            if warnings - notes <= expected:
+                return count
+            self.run("ROLLBACK TO strict")
+            raise
 
     def rows(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
         return self._execute(sql, values)[1]

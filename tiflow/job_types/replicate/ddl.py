@@ -22,7 +22,16 @@ _CONSTRAINTS = ("CONSTRAINT", "PRIMARY", "UNIQUE", "FOREIGN", "CHECK")
 _INDEXES = ("INDEX", "KEY", "FULLTEXT", "SPATIAL", "VECTOR INDEX", "VECTOR KEY")
 _NO_COLUMN = (*_CONSTRAINTS, *_INDEXES, "PARTITION", "PERIOD FOR", "SYSTEM VERSIONING")
 #: words that give the rows of the target other values than those of the source
-_VOLATILE = ("AUTO_INCREMENT", "SERIAL", "UUID (", "UUID_SHORT (", "RAND (", "RANDOM_BYTES (", "SYSDATE (", "NEXTVAL (")
+_VOLATILE = (
+    "AUTO_INCREMENT",
+    "SERIAL",
+    "UUID (",
+    "UUID_SHORT (",
+    "RAND (",
+    "RANDOM_BYTES (",
+    "SYSDATE (",
+    "NEXTVAL (",
+)
 
 
 class NotFollowed(Exception):
@@ -159,7 +168,11 @@ class Translator(Struct, frozen=True):
                 clauses.append(clause)
         clauses = [new for clause in clauses if (new := self._clause(clause))]
         for clause in clauses:
-            if clause[0].word == "ADD" and (at := _column_places(clause)) and Reader(clause[at[0] + 1 :]).pass_to(*_VOLATILE):
+            if (
+                clause[0].word == "ADD"
+                and (at := _column_places(clause))
+                and Reader(clause[at[0] + 1 :]).pass_to(*_VOLATILE)
+            ):
                 raise NotFollowed("the values of the new column would differ from those in the source")
         return clauses
 
@@ -216,7 +229,11 @@ class Translator(Struct, frozen=True):
     def _with_constants(self, clause: list[Token], *, is_column: bool) -> list[Token]:
         """Add the columns that name the shard to a unique key, since its values are unique only within the shard."""
         constants, reader = self.destination_of(self.table).constants, Reader(clause)
-        if not constants or clause[0].word == "DROP" or not _pass_outside(reader, "PRIMARY KEY", "UNIQUE KEY", "UNIQUE"):
+        if (
+            not constants
+            or clause[0].word == "DROP"
+            or not _pass_outside(reader, "PRIMARY KEY", "UNIQUE KEY", "UNIQUE")
+        ):
             return clause
         if is_column:  # `_inline_keys` adds it
             start = max(at for at in range(reader.at) if clause[at].word in ("PRIMARY", "UNIQUE"))

@@ -51,7 +51,8 @@ class Follower:
         while not self.stopping.is_set():
             try:
                 with ExitStack() as resources:
-                    return self._run_session(resources)
+                    self._run_session(resources)
+                return
             except Again:
                 pass
             except (Blocked, SqlError) as error:

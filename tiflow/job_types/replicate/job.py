@@ -4,13 +4,13 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import Struct, json
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
+from tiflow.framework import Final, JobMaster, Request, WorkerSpec, WorkerView
 from tiflow.job_types.replicate.checking import begin_check
 from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
@@ -45,7 +45,9 @@ class Replicate(JobMaster):
 
     kinds = {"follow": Follow, "chunks": Chunks}
     updatable = tuple(
-        one.encode_name for one in msgspec.structs.fields(Config) if one.name not in ("name", "task_mode", "meta_schema")
+        one.encode_name
+        for one in msgspec.structs.fields(Config)
+        if one.name not in ("name", "task_mode", "meta_schema")
     )
 
     @classmethod
@@ -114,7 +116,9 @@ class Replicate(JobMaster):
                 is_temporary = isinstance(error, SqlError) and error.is_temporary
                 if is_new and not (is_temporary and time.monotonic() < give_up_s):
                     findings = await asyncio.to_thread(run_prechecks, settings)
-                    raise Final(describe_findings(findings) if any(f.fatal for f in findings) else str(error)) from None
+                    raise Final(
+                        describe_findings(findings) if any(f.fatal for f in findings) else str(error)
+                    ) from None
                 self.report(self._status | {"waiting": [describe(error)]})
                 await asyncio.sleep(POLL_S)
 
@@ -126,7 +130,9 @@ class Replicate(JobMaster):
             overview = read_overview(state)
         except SqlError as error:
             if error.code in NO_SUCH_TABLE:
-                raise Final(f"the schema {state.schema} is gone from the target; restart the job to begin again") from None
+                raise Final(
+                    f"the schema {state.schema} is gone from the target; restart the job to begin again"
+                ) from None
             raise
         if overview.owner != self.job_id:
             raise Final(f'the job {overview.owner} has taken over the replication with name = "{settings.name}"')
@@ -143,7 +149,9 @@ class Replicate(JobMaster):
         def spec(kind: str, **config: str) -> WorkerSpec:
             return WorkerSpec({"job": self.config, **config}, kind, settings.worker_selectors, retry=RETRY)
 
-        followers = {f"follow-{one.source_id}": spec("follow", source=one.source_id) for one in settings.mysql_instances}
+        followers = {
+            f"follow-{one.source_id}": spec("follow", source=one.source_id) for one in settings.mysql_instances
+        }
         if not any(worker.state == "waiting" for name, worker in self.workers.items() if name in followers):
             self._followers_ran_s = now_s
         # Chunks wait for the followers, so they must not take their slots.
@@ -209,7 +217,9 @@ class Replicate(JobMaster):
         }
         if not stopped:
             which = "no source has" if wanted is None else f"the source {wanted!r:.80} has not"
-            raise ValueError(f"{which} stopped at a statement that can be skipped; see `tiflow job explain {self.job_id}`")
+            raise ValueError(
+                f"{which} stopped at a statement that can be skipped; see `tiflow job explain {self.job_id}`"
+            )
         if len(stopped) > 1:
             raise ValueError(f"several sources have stopped: {', '.join(stopped)}; name one with --source")
         ((source, at),) = stopped.items()

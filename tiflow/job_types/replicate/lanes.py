@@ -143,7 +143,7 @@ def _run(target: State, step: Step) -> None:
         if step.cascades:
             _run_with_foreign_keys(target, sql, is_incomplete=step.shape.overwrite)
         else:
-            target.run(sql)
+            target.write(sql, step.count_invalid_enums)
     except (SqlError, Blocked) as error:
         if isinstance(error, SqlError) and (error.is_temporary or not target.is_still_in_transaction()):
             raise

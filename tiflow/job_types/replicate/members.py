@@ -90,7 +90,7 @@ class Follow(_ThreadWorker):
             now_s, error = time.monotonic(), follower.problem.error
             self.count_up_to("replicate_changed_rows", follower.changes, source=source)
             lag_s = follower.lag.seconds(now_s)
-            found = {
+            found: dict[str, Any] = {
                 "position": str(follower.lag.position or "")[:1_000],
                 "lag_s": lag_s and round(lag_s, 3),
                 "rows_per_s": round(rate.update(follower.changes, now_s), 1),

@@ -95,7 +95,9 @@ def run_prechecks(config: Config, sources: Sequence[Source] | None = None) -> li
         if target is not None:
             collect(where, partial(_target, config, target, {name[0] for name in tables.targets}))
             collect(where, tables.of_target)
-    return sorted((one for one in findings if one.item == "connection" or not config.ignores(one.item)), key=_is_warning)
+    return sorted(
+        (one for one in findings if one.item == "connection" or not config.ignores(one.item)), key=_is_warning
+    )
 
 
 def _is_warning(finding: Finding) -> bool:
@@ -105,12 +107,16 @@ def _is_warning(finding: Finding) -> bool:
 def _binary_log(source: Source, database: Database) -> Iterator[Flaw]:
     found = database.variables("log_bin", "server_id", "gtid_mode", *_VARIABLES, *_DURABLE)
     if found["log_bin"] != "ON":
-        yield Flaw("binlog_enable", "the binary log is off", "Restart the server with log_bin in its configuration file.")
+        yield Flaw(
+            "binlog_enable", "the binary log is off", "Restart the server with log_bin in its configuration file."
+        )
     if found["server_id"] == "0":
         yield Flaw("server_id", "server_id = 0", f"Run SET GLOBAL server_id = 1, {_PERSIST}.")
     for name, (wanted, item) in _VARIABLES.items():
         if found.get(name, wanted) != wanted:
-            yield Flaw(item, f"{name} = {found[name]}", f"Run SET GLOBAL {name} = '{wanted}', and set it {_PERSIST[4:]}.")
+            yield Flaw(
+                item, f"{name} = {found[name]}", f"Run SET GLOBAL {name} = '{wanted}', and set it {_PERSIST[4:]}."
+            )
     wants_gtids = source.enable_gtid or (source.meta is not None and source.meta.binlog_gtid is not None)
     if wants_gtids and found.get("gtid_mode", "ON") != "ON":
         yield Flaw("meta_position", f"gtid_mode = {found['gtid_mode']}", "Switch it on, or remove enable-gtid.")
@@ -129,7 +135,9 @@ def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Ite
         status = database.rows("SHOW BINARY LOG STATUS" if is_new else "SHOW MASTER STATUS")[0]
         if status[2] or any(map(rules.wants_schema, filter(None, status[3].split(",")))):
             problem = f"the binary log has only some schemas: binlog_do_db = {status[2]!r}, binlog_ignore_db = {status[3]!r}"
-            yield Flaw("binlog_db", problem, "Remove these options, or ignore this item if it has all that you replicate.")
+            yield Flaw(
+                "binlog_db", problem, "Remove these options, or ignore this item if it has all that you replicate."
+            )
         with database.errors():
             start = database.position(source.enable_gtid is not False and has_gtids(database.connection))
             if (meta := source.meta) is not None:
@@ -142,12 +150,16 @@ def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Ite
         if error.code in DENIED:
             yield Flaw("replication_privilege", "the user may not read the binary log", grant)
         else:
-            yield Flaw("meta_position", f"the binary log cannot be read: {error.text}", "Correct meta of this source.")
+            yield Flaw(
+                "meta_position", f"the binary log cannot be read: {error.text}", "Correct meta of this source."
+            )
 
 
 def _target(config: Config, target: Database, schemas: set[str]) -> Iterator[Flaw]:
     if target.value("SELECT @@read_only") not in (0, "OFF"):
-        yield Flaw("target_privilege", "the server is read-only", "Name the primary, or run SET GLOBAL read_only = 0.")
+        yield Flaw(
+            "target_privilege", "the server is read-only", "Name the primary, or run SET GLOBAL read_only = 0."
+        )
     for schema in sorted(schemas | {config.state_schema}):
         if missing := list(_missing_privileges(target, (schema, f"tiflow_{os.urandom(8).hex()}"))):
             remedy = f"Run GRANT ALL ON {quote_name(schema)}.* TO {_user(target)}."

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tiflow.job_types.replicate.binlog.events import Name, Row
 from tiflow.job_types.replicate.columns import Column, can_order, digest_sql, literal_sql, quote_name, quote_text
-from tiflow.job_types.replicate.database import Again, Blocked, Database, quote_table, show_table
+from tiflow.job_types.replicate.database import Blocked, Database, quote_table, show_table
 from tiflow.job_types.replicate.rules import Destination
 from tiflow.job_types.replicate.state import Bounds, Table
 from tiflow.job_types.replicate.tables import Definition, Mapping, among, between, logs_cascades, read_definition
@@ -53,7 +53,10 @@ class Side:
     def digest(self, model: dict[str, Column]) -> str:
         """Return an expression for the checksum of a row, as if its columns had the types of the model."""
         return digest_sql(
-            [replace(one, name=self.columns[name].name, charset=self.columns[name].charset) for name, one in model.items()]
+            [
+                replace(one, name=self.columns[name].name, charset=self.columns[name].charset)
+                for name, one in model.items()
+            ]
         )
 
     def checksum(self, model: dict[str, Column], condition: str) -> tuple[int, int]:
@@ -90,7 +93,9 @@ class Shard(Side):
         super().__init__(source, table.name, {new: definition.columns[old] for new, old in mapping.origins.items()})
         self.key = source_key(definition, mapping)
         #: changes if the order of the rows does
-        self.order = repr([(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one])
+        self.order = repr(
+            [(one.full_type, one.collation, one.name) for one in map(self.columns.get, self.key) if one]
+        )
         #: the part of the key of the target that differs from row to row
         self.identity = [name for name in mapping.key if name in mapping.origins]
         foreign = source.rows(
@@ -113,6 +118,10 @@ class Shard(Side):
         count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
         return count, f"({text})", listing
 
+    def count_invalid_enums(self, condition: str) -> int:
+        terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
+        return int(self.database.value(f"SELECT SUM({' + '.join(['0', *terms])}) {self._from} {condition}") or 0)
+
     def in_target(self, keys: Sequence[Row]) -> list[str]:
         """Return conditions for the rows of the target that have these values of `identity`."""
         return [f"{self.only} AND {condition}" for condition in among(self.identity, keys)]
@@ -126,7 +135,7 @@ class Shard(Side):
 def source_key(source: Definition, mapping: Mapping) -> list[str]:
     """Return the index by which a table is divided into chunks, in the names of the target. Raises Blocked."""
     names = {mapping.origins[name]: name for name in mapping.key if name in mapping.origins}
-    for key in source.keys():
+    for key in source.row_keys():
         if names.keys() >= set(key):
             return [names[name] for name in key]
     raise Blocked(

@@ -68,7 +68,9 @@ class Rules:
         """Whether a table is to be replicated. As in DM, what is allowed by name is not blocked."""
 
         def listed(patterns: Sequence[TablePattern]) -> bool:
-            return any(self.matches(one.db_name, table[0]) and self.matches(one.tbl_name, table[1]) for one in patterns)
+            return any(
+                self.matches(one.db_name, table[0]) and self.matches(one.tbl_name, table[1]) for one in patterns
+            )
 
         if allowed := [pattern for one in self.lists for pattern in one.do_tables]:
             return self.wants_schema(table[0]) and listed(allowed)
@@ -82,7 +84,9 @@ class Rules:
 
     def destination(self, table: Name) -> Destination:
         """Combine all routes of a table. Those with a table pattern take precedence, then the earlier ones."""
-        routes = sorted((one for one in self.routes if self.covers(one, table)), key=lambda one: not one.table_pattern)
+        routes = sorted(
+            (one for one in self.routes if self.covers(one, table)), key=lambda one: not one.table_pattern
+        )
         schema = next((one.target_schema for one in routes if one.target_schema), table[0])
         name = next((one.target_table for one in routes if one.target_table), table[1])
         return Destination(

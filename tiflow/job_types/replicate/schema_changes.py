@@ -63,7 +63,9 @@ class SchemaChanges:
         Raises:
             Blocked: It cannot be followed.
         """
-        tokens = tokenize(statement.sql, ansi_quotes=statement.ansi_quotes, backslash_escapes=statement.backslash_escapes)
+        tokens = tokenize(
+            statement.sql, ansi_quotes=statement.ansi_quotes, backslash_escapes=statement.backslash_escapes
+        )
         change = self._folded(ddl.parse(tokens, statement.schema))
         tables = self._concerned(change, tokens, statement.schema)
         if not tables:
@@ -162,7 +164,9 @@ class SchemaChanges:
         if change.like is None:
             sql = catalog.translator(name).create(change)
         elif (model := catalog.table(change.like)) is not None and self._has_same_columns(model.name, name):
-            sql = f"CREATE {'OR REPLACE' if known else ''} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
+            sql = (
+                f"CREATE {'OR REPLACE' if known else ''} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
+            )
         elif known is None and not catalog.follows(name):
             return Plan()  # the search will find it
         else:
@@ -180,7 +184,11 @@ class SchemaChanges:
         if change.event == "drop database" and change.tables[0] in followed:
             schema = self._rules.target_schema(change.tables[0][0]) or ""
             query = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s"
-            if schema and set(self._state.rows(query, schema)) <= set(targets) and {schema} >= {t[0] for t in targets}:
+            if (
+                schema
+                and set(self._state.rows(query, schema)) <= set(targets)
+                and {schema} >= {t[0] for t in targets}
+            ):
                 plan.sql = f"DROP DATABASE IF EXISTS {quote_name(schema)}"  # it has nothing that is not from there
         return plan
 
@@ -255,7 +263,9 @@ class SchemaChanges:
         parts: list[object] = []
         for target in map(quote_table, plan.targets + [self._marker] * plan.sql.startswith("RENAME")):
             try:
-                parts.append(re.sub(r" AUTO_INCREMENT=\d+", "", self._state.rows(f"SHOW CREATE TABLE {target}")[0][1]))
+                parts.append(
+                    re.sub(r" AUTO_INCREMENT=\d+", "", self._state.rows(f"SHOW CREATE TABLE {target}")[0][1])
+                )
             except SqlError as error:
                 if error.code not in NO_SUCH_TABLE:
                     raise

@@ -37,8 +37,13 @@ class Servers:
         if known is None or known.table.version != table.version:
             if table.source not in self._sources:
                 server = self.config.source(table.source).server
-                self._sources[table.source] = self._resources.enter_context(Database(server, f"the source {table.source}"))
-            destination, target = self.rules[table.source].destination(table.name), read_target(self.target, table.target)
+                self._sources[table.source] = self._resources.enter_context(
+                    Database(server, f"the source {table.source}")
+                )
+            destination, target = (
+                self.rules[table.source].destination(table.name),
+                read_target(self.target, table.target),
+            )
             known = self._shards[table.id] = Shard(self._sources[table.source], table, destination, target)
         return known
 

@@ -188,7 +188,9 @@ class State(Database):
     def invalidate_chunks(self, targets: Sequence[Name]) -> None:
         """Make all chunks of these tables fail that are at work now."""
         for target in targets:
-            self.run("UPDATE `tables` SET version = version + 1 WHERE target_schema = %s AND target_table = %s", *target)
+            self.run(
+                "UPDATE `tables` SET version = version + 1 WHERE target_schema = %s AND target_table = %s", *target
+            )
 
     # ---- chunks
 

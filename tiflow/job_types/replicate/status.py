@@ -146,7 +146,13 @@ class Summary:
             done, total = (overview.copied, overview.to_copy) if is_copying else (overview.checked, overview.to_check)
             rate, total = self._rates[overview.phase].update(done, now_s), max(total, done)
             left_s = round((total - done) / rate, 1) if rate and total > done else None
-            status["progress"] = {"done": done, "total": total, "unit": "rows", "label": overview.phase, "left_s": left_s}
+            status["progress"] = {
+                "done": done,
+                "total": total,
+                "unit": "rows",
+                "label": overview.phase,
+                "left_s": left_s,
+            }
             status["copy_rows_per_s"], speed = round(rate * is_copying, 1), f"{rate:,.0f} rows/s"
         if overview.check_number:
             status["check"] = overview.check()
@@ -182,7 +188,9 @@ class Summary:
         self._last_error = last = max(errors, key=lambda one: one.get("time", 0))
         waiting = [prefix + text.replace("<job>", self._job_id) for text, prefix in texts.items()]
         found: dict[str, Any] = {"waiting": waiting} if waiting else {}
-        return found | ({"last_error": last | {"message": last["message"].replace("<job>", self._job_id)}} if last else {})
+        return found | (
+            {"last_error": last | {"message": last["message"].replace("<job>", self._job_id)}} if last else {}
+        )
 
 
 def shortened(status: dict[str, Any]) -> dict[str, Any]:

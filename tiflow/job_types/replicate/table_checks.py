@@ -86,9 +86,15 @@ class TableChecks:
             if not covered:
                 yield Flaw("rules", f"the route for {pattern} matches no table", "Check its patterns.", fatal=False)
             elif named := {column.lower() for column in (*route.ignore_columns, *route.rename_columns)}:
-                named -= {column for name in covered if (one := read_definition(source, name)) for column in one.columns}
+                named -= {
+                    column for name in covered if (one := read_definition(source, name)) for column in one.columns
+                }
                 for column in sorted(named):  # a typing error must not let a secret column through
-                    yield Flaw("rules", f"the route for {pattern} names the column {column}, which no table has", "Correct it.")
+                    yield Flaw(
+                        "rules",
+                        f"the route for {pattern} names the column {column}, which no table has",
+                        "Correct it.",
+                    )
         if self._target is not None and _is_same_server(source, self._target):
             for name in [name for name in names if rules.wants(rules.destination(name).table)][:1]:
                 problem = f"it is the target, too, and the copy of {show_table(name)} would be replicated again"
@@ -108,7 +114,7 @@ class TableChecks:
             return
         if (definition := read_definition(source, name)) is None:
             return
-        if not definition.keys():
+        if not definition.row_keys():
             problem = f"{shown} has no primary key, and no unique index of columns that are NOT NULL"
             yield Flaw("table_schema", problem, f"Add one, {_IGNORE}")
             return
@@ -117,14 +123,18 @@ class TableChecks:
             if self._target is None or read_definition(self._target, destination.table) is None:
                 ddl.Translator(name, rules.destination).create(ddl.parse(tokenize(create), name[0]))
         except ddl.NotFollowed as error:
-            yield Flaw("table_schema", f"{shown} cannot be created in the target: {error}", f"Change its route, {_IGNORE}")
+            yield Flaw(
+                "table_schema", f"{shown} cannot be created in the target: {error}", f"Change its route, {_IGNORE}"
+            )
         for rule in rules.expressions(name):
             conditions = (rule.insert_value_expr, rule.update_old_value_expr, rule.update_new_value_expr)
             for expression in filter(None, (*conditions, rule.delete_value_expr)):
                 try:
                     source.rows(f"SELECT 1 FROM {quote_table(name)} WHERE ({expression}\n) LIMIT 0")
                 except SqlError as error:
-                    yield Flaw("rules", f"the expression {expression!r} fails for {shown}: {error.text}", "Correct it.")
+                    yield Flaw(
+                        "rules", f"the expression {expression!r} fails for {shown}: {error.text}", "Correct it."
+                    )
 
     def of_target(self) -> Iterator[Flaw]:
         target = self._target
@@ -146,8 +156,12 @@ class TableChecks:
                     yield Flaw("character_set", problem, f"Create {show_table(name)} yourself, with another one.")
             for other, destination in shards[1:]:
                 if _outline(other, destination) != _outline(*shards[0]):
-                    problem = f"the shards {show_table(first.name)} and {show_table(other.name)} have different columns"
-                    yield Flaw("table_schema", problem, f"Create {show_table(name)} yourself, with the columns of both.")
+                    problem = (
+                        f"the shards {show_table(first.name)} and {show_table(other.name)} have different columns"
+                    )
+                    yield Flaw(
+                        "table_schema", problem, f"Create {show_table(name)} yourself, with the columns of both."
+                    )
                     break
 
     def _existing(
@@ -160,8 +174,16 @@ class TableChecks:
             yield Flaw("table_schema", f"{shown} has the engine {engine}, but transactions are needed", remedy)
         query = "SELECT 1 FROM information_schema.TRIGGERS " + where.format("EVENT_OBJECT", "EVENT_OBJECT_TABLE")
         if target.rows(query, *table.name):
-            yield Flaw("other_objects", f"{shown} has triggers, whose effects in the source are replicated, too", "Drop them.")
-        if self._config.task_mode != "incremental" and has_rows(target, table.name) and not self._is_filled(table.name):
+            yield Flaw(
+                "other_objects",
+                f"{shown} has triggers, whose effects in the source are replicated, too",
+                "Drop them.",
+            )
+        if (
+            self._config.task_mode != "incremental"
+            and has_rows(target, table.name)
+            and not self._is_filled(table.name)
+        ):
             remedy = "Drop or empty it; to continue an earlier replication, use its name and source-id."
             yield Flaw("target_empty", f"{shown} has rows", remedy)
         if table.name in self._cascading and not any(
@@ -178,7 +200,9 @@ class TableChecks:
                 yield Flaw("table_schema", problem, remedy)
                 continue
             if mapping.blanks and len(shards) == 1:
-                problem = f"{shown} needs values for {', '.join(mapping.blanks)}, which {show_table(source.name)} lacks"
+                problem = (
+                    f"{shown} needs values for {', '.join(mapping.blanks)}, which {show_table(source.name)} lacks"
+                )
                 yield Flaw("table_schema", problem, "Give these columns defaults.")
             for name, origin in mapping.origins.items():
                 old, new = source.columns[origin], table.columns[name]
@@ -187,7 +211,9 @@ class TableChecks:
                     yield Flaw("character_set", problem, f"Change it to {old.charset} or utf8mb4.")
                 elif name in mapping.key and old.collation != new.collation:
                     problem = f"the key {name} of {shown} has {new.collation}, but that of the source {old.collation}"
-                    yield Flaw("character_set", problem, "Different keys may be equal there; use the same.", fatal=False)
+                    yield Flaw(
+                        "character_set", problem, "Different keys may be equal there; use the same.", fatal=False
+                    )
 
     def _is_filled(self, name: Name) -> bool:
         """Whether this replication has written to a table of the target."""

@@ -30,7 +30,7 @@ class Definition(Struct, frozen=True):
     columns: dict[str, Column]  #: by name in lower case
     uniques: tuple[Unique, ...]  #: the primary key first
 
-    def keys(self) -> list[tuple[str, ...]]:
+    def row_keys(self) -> list[tuple[str, ...]]:
         """Return the indexes that identify each row."""
         return [
             one.columns
@@ -139,7 +139,9 @@ class Mapping:
                 f"{', '.join(missing)}. Add them, or name them in ignore-columns or rename-columns of a route.",
                 table=source,
             )
-        if not (keys := [key for key in target.keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]):
+        if not (
+            keys := [key for key in target.row_keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
+        ):
             raise Blocked(
                 f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of columns "
                 "that are NOT NULL, and none of them may be ignored. Add one, or put the table into ignore-tables.",

@@ -10,7 +10,7 @@ from uuid import UUID
 import pymysql
 from msgspec import structs
 
-from tiflow.job_types.replicate.binlog.events import Action, Begin, End, Event, Name, Statement, Unsupported
+from tiflow.job_types.replicate.binlog.events import Action, Begin, End, Event, Name, Rows, Statement, Unsupported
 from tiflow.job_types.replicate.binlog.position import Gtids, Position
 from tiflow.job_types.replicate.binlog.source import CANNOT_READ_LOG, Source
 from tiflow.job_types.replicate.binlog.statements import parse_statement, query_text
@@ -19,6 +19,7 @@ from tiflow.job_types.replicate.binlog.tables import Table, parse_table, split_t
 #: time, type, server id, size, offset of the next event, flags
 _HEADER = struct.Struct("<IBIIIH")
 _IGNORABLE_FLAG = 0x80
+_NO_FOREIGN_KEY_CHECKS = 0x02  #: a flag of row events
 #: the CRC32 of any bytes that end with their own CRC32
 _VALID_CRC = 0x2144DF1C
 
@@ -197,7 +198,10 @@ class Decoder:
             return table
         if kind == _PARTIAL_UPDATE:
             return Unsupported(_PARTIAL_JSON)
-        return table.decode(action, rest, compressed=compressed)
+        rows = table.decode(action, rest, compressed=compressed)
+        if body[6] & _NO_FOREIGN_KEY_CHECKS and isinstance(rows, Rows):
+            return structs.replace(rows, checks_foreign_keys=False)
+        return rows
 
     def _query(self, body: bytes, text: bytes, time_s: int) -> tuple[Event | None, bool]:
         if control := _CONTROL.match(text):

@@ -26,6 +26,7 @@ class Rows(Struct, frozen=True):
     columns: tuple[str, ...]  #: names of the values in each row
     action: Action
     changes: list[tuple[Row | None, Row | None]]  #: each row before and after; None: it does not exist
+    checks_foreign_keys: bool = True  #: if not, the changes have not cascaded
 
 
 class Statement(Struct, frozen=True):
