@@ -5,6 +5,7 @@ read, several times in a row. A row that changes meanwhile is written by the fol
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TypeAlias
 
 from msgspec import json
@@ -147,7 +148,7 @@ class _Comparison:
             raise TooLarge(shard, count)
         try:
             if count:
-                self._servers.state.run(replace)
+                self._servers.state.write(replace, partial(shard.count_invalid_enums, condition))
         except SqlError as error:
             raise error if error.is_temporary else rejected_row(shard.name, "", error) from None
 

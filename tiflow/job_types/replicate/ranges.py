@@ -118,6 +118,10 @@ class Shard(Side):
         count, (text, listing) = self.concatenated([rows, _listing(listed)], condition)
         return count, f"({text})", listing
 
+    def count_invalid_enums(self, condition: str) -> int:
+        terms = [f"({quote_name(one.name)} + 0 <=> 0)" for one in self.columns.values() if one.type == "enum"]
+        return int(self.database.value(f"SELECT SUM({' + '.join(['0', *terms])}) {self._from} {condition}") or 0)
+
     def in_target(self, keys: Sequence[Row]) -> list[str]:
         """Return conditions for the rows of the target that have these values of `identity`."""
         return [f"{self.only} AND {condition}" for condition in among(self.identity, keys)]
@@ -131,7 +135,7 @@ class Shard(Side):
 def source_key(source: Definition, mapping: Mapping) -> list[str]:
     """Return the index by which a table is divided into chunks, in the names of the target. Raises Blocked."""
     names = {mapping.origins[name]: name for name in mapping.key if name in mapping.origins}
-    for key in source.keys():
+    for key in source.row_keys():
         if names.keys() >= set(key):
             return [names[name] for name in key]
     raise Blocked(

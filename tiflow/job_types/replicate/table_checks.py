@@ -114,7 +114,7 @@ class TableChecks:
             return
         if (definition := read_definition(source, name)) is None:
             return
-        if not definition.keys():
+        if not definition.row_keys():
             problem = f"{shown} has no primary key, and no unique index of columns that are NOT NULL"
             yield Flaw("table_schema", problem, f"Add one, {_IGNORE}")
             return

@@ -30,7 +30,7 @@ class Definition(Struct, frozen=True):
     columns: dict[str, Column]  #: by name in lower case
     uniques: tuple[Unique, ...]  #: the primary key first
 
-    def keys(self) -> list[tuple[str, ...]]:
+    def row_keys(self) -> list[tuple[str, ...]]:
         """Return the indexes that identify each row."""
         return [
             one.columns
@@ -140,7 +140,7 @@ class Mapping:
                 table=source,
             )
         if not (
-            keys := [key for key in target.keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
+            keys := [key for key in target.row_keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
         ):
             raise Blocked(
                 f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of columns "
