@@ -4,6 +4,7 @@ The cluster has its default timings. The exit code is 1 if anything differs, or 
 """
 
 import random
+import re
 import shutil
 import sys
 import tempfile
@@ -52,6 +53,7 @@ class Observer(Threads):
             status = members["master"].status if "master" in members else {}
             self.claims.append(Claim(time.monotonic(), status.get("lag_s")))
             errors = {member.error for member in members.values()} | {status.get("last_error", {}).get("message", "")}
+            errors = {re.sub(r"for \d+ s", "for some time", error) for error in errors}
             for error in errors - seen:
                 say(f"  the job reports: {error[:300]}")
             seen |= errors
@@ -90,8 +92,9 @@ def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, random: 
             if (hit := FAULTS[kind](job, random)) is None:
                 continue
             job.wait(f"a restart after the fault {kind}", hit.is_over, GIVE_UP_S, every_s=0.25)
+            restarted_s = time.monotonic()
             recovered_s = wait_low(job, heartbeat, hit.accepts_s or hit.at_s, CALM_S)
-            recoveries.append(Recovery(kind, copying, hit, recovered_s))
+            recoveries.append(Recovery(kind, copying, hit, restarted_s, recovered_s))
             # they delay the target, too
             also = [sql[:24] for at_s, sql in load.history if hit.at_s - 1 < at_s < recovered_s]
             say(f"{recoveries[-1]}{f'; meanwhile {also}' if also else ''}")

@@ -12,7 +12,6 @@ from tests.replicate.faults import FAULTS, Hit
 from tests.replicate.lag import LOW_S, Sample
 
 GOAL_S = 10.0
-HIGH_S = 3.0  #: above this, a low `lag_s` of the job is misleading
 
 
 @dataclass(frozen=True)
@@ -20,6 +19,7 @@ class Recovery:
     kind: str
     copying: bool  #: whether the fault happened during the copy
     hit: Hit
+    restarted_s: float  #: when the victim ran again
     recovered_s: float  #: when the lag was low again
 
     @property
@@ -40,7 +40,8 @@ class Claim(NamedTuple):
 
 
 def recovery_table(recoveries: Sequence[Recovery]) -> Table:
-    table = Table("fault", "count", "in copy", "median", "max", "since it answers: median", "max", box=None)
+    since_start = "since it answers: median", "max"
+    table = Table("fault", "count", "in copy", "median", "max", *since_start, "victim runs again: max", box=None)
     table.title = f"Seconds from the fault until the lag is below {LOW_S:g} s (goal: {GOAL_S:g})"
     for kind in FAULTS:
         own = [one for one in recoveries if one.kind == kind]
@@ -50,6 +51,7 @@ def recovery_table(recoveries: Sequence[Recovery]) -> Table:
             str(sum(one.copying for one in own)),
             *_median_and_max([one.took_s for one in own]),
             *_median_and_max([one.recovered_s - one.hit.accepts_s for one in own if one.hit.accepts_s]),
+            _median_and_max([one.restarted_s - one.hit.at_s for one in own])[1],
         )
     return table
 
@@ -68,14 +70,15 @@ def claimed_lag(claims: Sequence[Claim], samples: Sequence[Sample], recoveries: 
         for claim in claims
         if not _is_during(claim.at_s, outages)
     ]
-    errors = [abs(claim.lag_s - real_s) for claim, real_s in pairs if claim.lag_s is not None]
-    hidden = [claim for claim, real_s in pairs if claim.lag_s is not None and claim.lag_s < LOW_S and real_s > HIGH_S]
-    kinds = sorted({one.kind for one in recoveries for claim in hidden if _is_during(claim.at_s, [one])})
-    return (
-        f"the job's lag_s in {len(pairs)} samples: unknown in {len(pairs) - len(errors)}; "
-        f"wrong by {' s (median), '.join(_median_and_max(errors))} s (max); "
-        f"below {LOW_S:g} s while the lag was above {HIGH_S:g} s in {len(hidden)} {kinds or ''}"
-    )
+    known = [(claim.lag_s - real_s, claim.at_s, real_s) for claim, real_s in pairs if claim.lag_s is not None]
+    lines = [f"the job's lag_s: unknown in {len(pairs) - len(known)} of {len(pairs)} samples"]
+    if known:
+        lines[0] += f", else wrong by {median(abs(error_s) for error_s, _, _ in known):.2f} s (median)"
+        for name, (error_s, at_s, real_s) in ("lowest", min(known)), ("highest", max(known)):
+            faults = [one.kind for one in recoveries if one.hit.at_s <= at_s]
+            after = f", after the fault {faults[-1]}" if faults else ""
+            lines.append(f"  {name}: {real_s + error_s:.1f} s instead of {real_s:.1f} s{after}")
+    return "\n".join(lines)
 
 
 def _is_during(at_s: float, recoveries: Sequence[Recovery]) -> bool:
