@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -41,7 +42,8 @@ def tokenize(sql: str, *, ansi_quotes: bool = False, backslash_escapes: bool = T
 
 
 def render(tokens: Iterable[Token]) -> str:
-    return "".join(" " * token.spaced + token.text for token in tokens).strip()
+    pairs = pairwise([Token(""), *tokens])
+    return "".join(" " * bool(new.spaced or (old.word.isalpha() and new.name)) + new.text for old, new in pairs).strip()
 
 
 def name_token(name: str) -> Token:
