@@ -9,6 +9,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -96,8 +97,8 @@ def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, random: 
             recovered_s = wait_low(job, heartbeat, hit.accepts_s or hit.at_s, CALM_S)
             recoveries.append(Recovery(kind, copying, hit, restarted_s, recovered_s))
             # they delay the target, too
-            also = [sql[:24] for at_s, sql in load.history if hit.at_s - 1 < at_s < recovered_s]
-            say(f"{recoveries[-1]}{f'; meanwhile {also}' if also else ''}")
+            also = Counter(name for at_s, name in load.history if hit.at_s - 1 < at_s < recovered_s)
+            say(f"{recoveries[-1]} (meanwhile {also['DDL']} DDL, {also['large']} large transactions)")
     samples = [sample for sample in heartbeat.samples if sample.at_s >= first_s]
     console.print(report.recovery_table(recoveries))
     console.print(report.lag_between_faults(samples, recoveries))

@@ -59,7 +59,7 @@ class Load(Threads):
         """`rate`: small transactions per second of all sources together. The intervals apply to each source."""
         super().__init__()
         self.committed: Counter[str] = Counter()  #: number of transactions by their kind
-        self.history: list[tuple[float, str]] = []  #: time and SQL of large transactions and DDL
+        self.history: list[tuple[float, str]] = []  #: time and kind of large transactions and DDL
         self._lock = threading.Lock()
         for source in sources:
             large, ddl, *small = (Changes(source, rows, f"{seed} {source.id} {n}") for n in range(WRITERS + 2))
@@ -86,7 +86,7 @@ class Load(Threads):
                 with self._lock:
                     self.committed[kind] += 1
                     if kind in ("large", "DDL"):
-                        self.history.append((time.monotonic(), sql))
+                        self.history.append((time.monotonic(), kind))
 
 
 def _of_kind(kind: str, statements: Iterable[str]) -> Iterable[tuple[str, str]]:
