@@ -17,6 +17,7 @@ from tiflow.job_types.replicate.prechecks import run_prechecks
 from tiflow.job_types.replicate.state import State
 from tiflow.job_types.replicate.status import check_of, read_overview
 
+
 def _print(event: str, **values: Any) -> None:
     print(event, values)
 
@@ -127,7 +128,9 @@ class Replication:
 
 def _contents(session: Session) -> dict[str, Any]:
     found = {}
-    query = "SELECT CONCAT('`', TABLE_SCHEMA, '`.`', REPLACE(TABLE_NAME, '`', '``'), '`') FROM information_schema.TABLES"
+    query = (
+        "SELECT CONCAT('`', TABLE_SCHEMA, '`.`', REPLACE(TABLE_NAME, '`', '``'), '`') FROM information_schema.TABLES"
+    )
     for (table,) in session.query(query + " WHERE TABLE_SCHEMA LIKE 'd%' AND TABLE_TYPE = 'BASE TABLE'"):
         lines = session.query(f"SHOW CREATE TABLE {table}")[0][1].splitlines()
         definition = lines[:-1], lines[-1].partition("DEFAULT CHARSET")[2]

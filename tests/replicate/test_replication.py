@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.harness import eventually
-from tests.mysql import MYSQL_ROOT, require_server
+from tests.mysql import require_server
 from tests.replicate.in_threads import Replication
 from tests.replicate.servers import Servers, start_servers
 from tiflow.job_types.replicate import chunks, follower
@@ -47,7 +47,9 @@ def wait_until_strict(job: Replication) -> None:
     eventually(lambda: not job.target.query("SELECT 1 FROM tiflow_test.tables WHERE overwrite"))
 
 
-def once(monkeypatch: pytest.MonkeyPatch, owner: type, method: str, when: Callable[..., Any], then: Callable[[], Any]):
+def once(
+    monkeypatch: pytest.MonkeyPatch, owner: type, method: str, when: Callable[..., Any], then: Callable[[], Any]
+):
     """Call `then` after the first call of a method whose arguments satisfy `when`."""
     original, pending = getattr(owner, method), [then]
 
@@ -69,7 +71,7 @@ def crash() -> None:
 def test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked(job: Replication, gtid: bool):
     job.settings["mysql-instances"][0]["enable-gtid"] = gtid
     job.source.run("""
-        CREATE TABLE plain (id INT AUTO_INCREMENT PRIMARY KEY, v TEXT, twice INT AS (LENGTH(v) * 2), e ENUM('a', 'b'));
+        CREATE TABLE plain (id INT AUTO_INCREMENT PRIMARY KEY, v TEXT, n INT AS (LENGTH(v)), e ENUM('a', 'b'));
         CREATE TABLE words (k VARCHAR(9) CHARSET latin1 PRIMARY KEY, u INT UNIQUE) ENGINE = MyISAM;
         CREATE TABLE `a ``pair` (e ENUM('z', 'a') NOT NULL, b VARBINARY(9) NOT NULL, `%s` FLOAT, UNIQUE (e, b))""")
     fill(job, "plain (id, v)", "n, REPEAT('é', n)", 100)
@@ -92,7 +94,9 @@ def test_rows_that_change_between_the_read_and_the_write_of_their_chunk_are_not_
     fill(job, "t", "CHAR(96 + n), n", 6)
 
     def change() -> None:
-        job.source.run("DELETE FROM t WHERE k = 'a'; UPDATE t SET u = 1 WHERE k = 'b'; UPDATE t SET k = 'x' WHERE u = 3")
+        job.source.run(
+            "DELETE FROM t WHERE k = 'a'; UPDATE t SET u = 1 WHERE k = 'b'; UPDATE t SET k = 'x' WHERE u = 3"
+        )
         job.wait(copied=False)
         done.append(True)
 
@@ -148,14 +152,17 @@ def test_the_usual_schema_changes_are_followed(job: Replication):
         CREATE TABLE t (id INT PRIMARY KEY, v VARCHAR(5) /* ; */ COMMENT 'a, (b') PARTITION BY HASH (id) PARTITIONS 2;
         INSERT INTO t VALUES (1, 'a'), (2, 'b');
         ALTER TABLE d.t ADD (a INT DEFAULT 3, at DATETIME(6) DEFAULT NOW(6)), ADD b CHAR(2) FIRST, ALGORITHM = COPY;
-        CREATE UNIQUE INDEX i ON t (id, v(2)) ALGORITHM = COPY; CREATE INDEX j USING BTREE ON t (a); DROP INDEX j ON t;
+        CREATE UNIQUE INDEX i ON t (id, v(2)) ALGORITHM = COPY; CREATE INDEX j USING BTREE ON t (a);
+        DROP INDEX j ON t;
         ALTER TABLE t MODIFY v VARCHAR(9), RENAME COLUMN a TO c, DROP b; UPDATE t SET v = 'more than';
         ALTER TABLE t TRUNCATE PARTITION p0; ALTER TABLE t REMOVE PARTITIONING;
         CREATE DATABASE d2 CHARSET latin1; CREATE TABLE d2.like_t LIKE t; INSERT INTO d2.like_t SELECT * FROM t;
-        CREATE TABLE IF NOT EXISTS d2.made (PRIMARY KEY (id)) SELECT id, v FROM t; CREATE TABLE IF NOT EXISTS t (x INT);
+        CREATE TABLE IF NOT EXISTS d2.made (PRIMARY KEY (id)) SELECT id, v FROM t;
+        CREATE TABLE IF NOT EXISTS t (x INT);
         ALTER TABLE d2.made ADD w TEXT, RENAME TO d.moved; INSERT INTO moved VALUES (9, 'é', 'é');
         CREATE VIEW v AS SELECT 1; CREATE TEMPORARY TABLE t (x INT); DROP TEMPORARY TABLE t; OPTIMIZE TABLE t;
-        CREATE DATABASE IF NOT EXISTS other; CREATE TABLE other.x (id INT PRIMARY KEY); INSERT INTO other.x VALUES (1);
+        CREATE DATABASE IF NOT EXISTS other; CREATE TABLE other.x (id INT PRIMARY KEY);
+        INSERT INTO other.x VALUES (1);
         RENAME TABLE other.x TO d.x; CREATE DATABASE d3; CREATE TABLE d3.t LIKE t; DROP DATABASE d3;
         SET sql_mode = 'ANSI_QUOTES'; CREATE TABLE "q" ("id" INT PRIMARY KEY); SET sql_mode = DEFAULT;
         CREATE TABLE gone LIKE t; DROP TABLE IF EXISTS gone, never""")
@@ -169,7 +176,10 @@ def test_a_schema_change_runs_once_although_the_follower_crashes_after_it(job, m
     job.start()
     job.wait()
     pending = once(monkeypatch, Database, "run", lambda sql, *_: sql.startswith(verb), crash)
-    job.source.run("RENAME TABLE a TO x, b TO a, x TO b; ALTER TABLE a ADD INDEX (id); CREATE TABLE c (PRIMARY KEY (id)) SELECT * FROM b")
+    job.source.run(
+        "RENAME TABLE a TO x, b TO a, x TO b; ALTER TABLE a ADD INDEX (id); "
+        "CREATE TABLE c (PRIMARY KEY (id)) SELECT * FROM b"
+    )
     job.assert_equal()
     assert not pending
 
@@ -179,8 +189,9 @@ def test_other_statements_stop_the_follower_until_they_are_skipped(job: Replicat
     job.start()
     job.wait()
     job.source.run("""
-        INSERT INTO t VALUES (1); SET binlog_format = STATEMENT, transaction_isolation = 'REPEATABLE-READ';
-        INSERT INTO t VALUES (2); SET binlog_format = ROW; INSERT INTO t VALUES (3)""".replace("transaction_isolation", "transaction_isolation" if MYSQL_ROOT else "tx_isolation"))
+        INSERT INTO t VALUES (1);
+        SET binlog_format = STATEMENT; INSERT INTO t VALUES (2); SET binlog_format = ROW;
+        INSERT INTO t VALUES (3)""")
     assert "INSERT INTO t VALUES (2)\nIt cannot be followed" in str(job.blocked())
     assert job.target.query("SELECT * FROM d.t") == ((1,),)
     job.skip()
@@ -229,7 +240,8 @@ def test_with_one_lane_a_transaction_of_any_size_is_atomic(job: Replication, mon
 def test_foreign_keys_cascade_in_the_target_as_they_have_in_the_source(job: Replication):
     job.source.run("""
         CREATE TABLE p (id INT PRIMARY KEY, v INT);
-        CREATE TABLE c (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE ON UPDATE CASCADE);
+        CREATE TABLE c (id INT PRIMARY KEY, p INT,
+            FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE ON UPDATE CASCADE);
         CREATE TABLE g (id INT PRIMARY KEY, c INT, FOREIGN KEY (c) REFERENCES c (id) ON DELETE SET NULL)""")
     for table in "pcg":
         fill(job, table, "n, n", 9)
@@ -237,7 +249,8 @@ def test_foreign_keys_cascade_in_the_target_as_they_have_in_the_source(job: Repl
     wait_until_strict(job)
     job.source.run("""
         BEGIN; INSERT INTO c VALUES (10, 1); DELETE FROM p WHERE id = 1; INSERT INTO p VALUES (1, 0);
-        INSERT INTO c VALUES (1, 1); UPDATE p SET id = 20, v = 7 WHERE id = 2; UPDATE p SET v = 0 WHERE id = 3; COMMIT;
+        INSERT INTO c VALUES (1, 1); UPDATE p SET id = 20, v = 7 WHERE id = 2; UPDATE p SET v = 0 WHERE id = 3;
+        COMMIT;
         SET foreign_key_checks = 0; DELETE FROM p WHERE id = 4""")
     job.assert_equal()
 
@@ -279,7 +292,9 @@ def two_sources(job: Replication, **route: Any) -> None:
     job.configure(
         mysql_instances=[{"source-id": name, "from": server, "block-allow-list": name} for name in ("d1", "d2")],
         block_allow_list={name: {"do-dbs": [name]} for name in ("d1", "d2")},
-        routes={"t": {"schema-pattern": "d?", "table-pattern": "t_*", "target-schema": "d", "target-table": "t"} | route},
+        routes={
+            "t": {"schema-pattern": "d?", "table-pattern": "t_*", "target-schema": "d", "target-table": "t"} | route
+        },
     )
     job.source.run("CREATE DATABASE d1; CREATE DATABASE d2")
     for table in SHARDS:
@@ -315,11 +330,15 @@ def test_shards_with_the_same_key_stop_the_copy(job: Replication):
     job.start()
     assert job.blocked().key == "id = 7"
     job.source.run("UPDATE d2.t_1 SET id = 8")
+    job.check(repair=True)
     assert job.rows("d.t") == [(7, 1), (8, 2)]
 
 
 def test_the_name_of_a_shard_can_become_part_of_the_key(job: Replication):
-    extracts = {"extract-source": {"target-column": "s"}, "extract-table": {"table-regexp": "_(.)", "target-column": "n"}}
+    extracts = {
+        "extract-source": {"target-column": "s"},
+        "extract-table": {"table-regexp": "_(.)", "target-column": "n"},
+    }
     two_sources(job, **extracts)
     for table in SHARDS:
         job.source.run(f"INSERT INTO {table} VALUES (1, 0), (2, 0)")
@@ -339,7 +358,8 @@ def test_columns_are_renamed_and_left_out_also_in_schema_changes(job: Replicatio
     job.start()
     job.wait()
     job.source.run("""
-        ALTER TABLE t MODIFY secret CHAR(20), ADD a DATE AFTER secret, MODIFY date DATE NOT NULL, ADD b INT AFTER date;
+        ALTER TABLE t MODIFY secret CHAR(20), ADD a DATE AFTER secret, MODIFY date DATE NOT NULL,
+            ADD b INT AFTER date;
         INSERT INTO t VALUES (2, 'y', NULL, '2020-01-02', 3)""")
     assert job.rows("d_copy.t", "nr, DAY(day), b") == [(1, 1, None), (2, 2, 3)]
     assert "secret" not in job.target.query("SHOW CREATE TABLE d_copy.t")[0][1]
@@ -351,7 +371,12 @@ def test_filters_and_expressions_skip_changes(job: Replication):
         filters={"keep": {"schema-pattern": "d", "events": ["delete", "truncate table"], "action": "Ignore"}},
         expression_filter={
             "even": {"schema": "d", "table": "t", "insert-value-expr": "id % 2 = 0 OR at = '2020-01-01'"},
-            "done": {"schema": "d", "table": "t", "update-old-value-expr": "v = 'A'", "update-new-value-expr": "v IS NULL"},
+            "done": {
+                "schema": "d",
+                "table": "t",
+                "update-old-value-expr": "v = 'A'",
+                "update-new-value-expr": "v IS NULL",
+            },
         },
     )
     job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v CHAR(1), at DATETIME)")
@@ -391,7 +416,10 @@ def test_an_incremental_replication_starts_at_a_position_and_a_full_one_only_cop
     with job.followers[0].connect(10) as source:
         start = source.position(use_gtid=False)
     job.source.run("INSERT INTO t VALUES (2); RENAME TABLE t TO u; UPDATE u SET id = 3 WHERE id = 1")
-    job.settings["mysql-instances"][0] |= {"enable-gtid": False, "meta": {"binlog-name": start.file, "binlog-pos": start.offset}}
+    job.settings["mysql-instances"][0] |= {
+        "enable-gtid": False,
+        "meta": {"binlog-name": start.file, "binlog-pos": start.offset},
+    }
     job.configure(name="second", task_mode="incremental", ignore_checking_items=["table_schema"])
     job.start()
     job.assert_equal()
@@ -412,9 +440,11 @@ def test_rows_larger_than_a_chunk_are_copied_and_one_larger_than_a_packet_is_nam
 def test_the_prechecks_report_all_problems_at_once(job: Replication):
     job.source.run("""
         CREATE TABLE no_key (a INT UNIQUE); CREATE TABLE t (id INT PRIMARY KEY, v TEXT); CREATE VIEW v AS SELECT 1;
-        DROP USER IF EXISTS weak; CREATE USER weak; GRANT SELECT ON d.* TO weak; SET GLOBAL binlog_row_image = MINIMAL""")
+        DROP USER IF EXISTS weak; CREATE USER weak; GRANT SELECT ON d.* TO weak;
+        SET GLOBAL binlog_row_image = MINIMAL""")
     job.target.run("""
-        CREATE DATABASE d; CREATE TABLE d.t (id INT PRIMARY KEY, v TEXT CHARSET latin1); INSERT INTO d.t VALUES (1, '');
+        CREATE DATABASE d; CREATE TABLE d.t (id INT PRIMARY KEY, v TEXT CHARSET latin1);
+        INSERT INTO d.t VALUES (1, '');
         DROP USER IF EXISTS weak; CREATE USER weak; GRANT SELECT ON d.* TO weak""")
     source = job.settings["mysql-instances"][0]
     for server in (source["from"], job.settings["target-database"]):
@@ -430,7 +460,10 @@ def test_the_prechecks_report_all_problems_at_once(job: Replication):
         *("target_privilege", "target_empty", "character_set"),
     }
     assert all(one.remedy for one in findings)
-    assert any("SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, DROP on the schema tiflow_test" in str(one) for one in findings)
+    assert any(
+        "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, DROP on the schema tiflow_test" in str(one)
+        for one in findings
+    )
 
 
 def test_a_new_connection_ends_the_transaction_of_the_one_that_had_its_role(job: Replication):

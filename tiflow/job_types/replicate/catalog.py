@@ -184,7 +184,8 @@ class Catalog:
         )
         if not may_have_rows and has_rows(self.state, target):
             raise Blocked(
-                f"{show_table(name)} is to be copied, but {show_table(target)} in the target has rows. Drop or empty it.",
+                f"{show_table(name)} is to be copied, but {show_table(target)} in the target has rows. "
+                "Drop or empty it.",
                 table=name,
             )
         return False

@@ -1,7 +1,7 @@
 """Turns a batch of changes into few statements for each lane, a connection that works in parallel to others. No I/O.
 
-All changes of a key go to the same lane, and only their net effect is written: first the deletions, then the rows that
-remain. So values of a unique index may change places within a batch.
+All changes of a key go to the same lane, and only their net effect is written: first the deletions, then the rows
+that remain. So values of a unique index may change places within a batch.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -128,7 +128,7 @@ class Step(Struct, frozen=True):
 class _Lane:
     def __init__(self) -> None:
         self.steps: list[Step] = []
-        #: since the last step, by table and key: the row before its first change, after its last one, and in any state
+        #: since the last step, by table and key: the row before its first change, after its last, and at any time
         self.net: dict[Shape, dict[Row, list[Row | None]]] = {}
 
     def add(self, shape: Shape, key: Row, before: Row | None, after: Row | None) -> None:

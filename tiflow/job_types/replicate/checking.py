@@ -27,8 +27,11 @@ EXAMPLES = 10  #: keys for each table
 Digests: TypeAlias = dict[Row, str]  #: the checksum of each row, by its key
 
 
-def begin_check(config: Config, state: State, *, repair: bool) -> int:
-    """Add the chunks of a check of all tables, and return its number. Raises ValueError if it cannot begin now."""
+def begin_check(config: Config, state: State, *, repair: bool, only_new: bool = False) -> int:
+    """Add the chunks of a check, and return its number. Raises ValueError if it cannot begin now.
+
+    With `only_new`, it covers the tables that were copied since the last check.
+    """
     rules = {source.source_id: Rules(config, source) for source in config.mysql_instances}
     with state.transaction():
         number = state.value("SELECT check_number FROM job FOR UPDATE") + 1
@@ -44,13 +47,18 @@ def begin_check(config: Config, state: State, *, repair: bool) -> int:
         for table in tables.values():
             constants = rules[table.source].destination(table.name).constants
             groups.setdefault((table.target, *sorted(constants.items())), []).append(table.id)
+        new = {row[0] for row in state.rows("SELECT id FROM `tables` WHERE unchecked")}
+        state.run("UPDATE `tables` SET unchecked = FALSE WHERE id IN %s", [0, *new])
         for ids in groups.values():
+            if only_new and new.isdisjoint(ids):
+                continue
             first = tables[ids[0]]
             constants = rules[first.source].destination(first.name).constants
             name = " ".join([show_table(first.target), *(f"({key} = {text})" for key, text in constants.items())])
             is_filtered = any(rules[tables[one].source].skips_rows(tables[one].name) for one in ids)
             state.run(
-                "INSERT INTO checks (table_id, name, skipped, rows_estimated, examples) VALUES (%s, %s, %s, %s, '[]')",
+                "INSERT INTO checks (table_id, name, skipped, rows_estimated, examples) "
+                "VALUES (%s, %s, %s, %s, '[]')",
                 *(first.id, name[:300], "filters skip changes of its rows" * is_filtered),
                 0 if is_filtered else sum(sizes.get(one, 0) for one in ids),
             )

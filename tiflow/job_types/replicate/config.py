@@ -252,7 +252,7 @@ def _source_mistakes(config: Config) -> Iterator[str]:
             ("expression-filters", source.expression_filters, "expression-filter", config.expression_filter),
         ):
             for name in set(names) - set(rules):
-                yield f"{at}.{key} = {name!r:.80}: there is no [config.{table}.{name:.80}]; add it, or correct the name"
+                yield f"{at}.{key} = {name!r:.80}: there is no [config.{table}.{name:.80}]; correct the name"
         if source.meta is None:
             continue
         if config.task_mode != "incremental":

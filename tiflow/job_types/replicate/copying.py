@@ -107,10 +107,11 @@ def siblings(servers: Servers, shard: Shard) -> list[Shard]:
 
 def collision(first: Shard, second: Shard, key: Row) -> Blocked:
     shown = show_key(first.identity, key)
+    names = [f"{show_table(one.name)} of {one.table.source}" for one in (first, second)]
     return Blocked(
-        f"both {show_table(first.name)} of {first.table.source} and {show_table(second.name)} of {second.table.source} "
-        f"have a row with {shown}, but {show_table(first.table.target)} can hold only one. Change one of the keys, or "
-        "start over with extract-source, extract-schema or extract-table in the route, which adds the shard to the key.",
+        f"both {' and '.join(names)} have a row with {shown}, but {show_table(first.table.target)} can hold only "
+        "one. Change one of the keys; a check with repair then restores the other row. Or start over with "
+        "extract-source, extract-schema or extract-table in the route, which adds the shard to the key.",
         table=first.name,
         key=shown,
     )

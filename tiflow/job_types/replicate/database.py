@@ -70,8 +70,8 @@ def rejected_row(table: Name, key: str, error: SqlError) -> Blocked:
     remedy = "Change the table in the target, or the privileges of its user, so that it accepts the row."
     if error.code == DUPLICATE_KEY:
         remedy = (
-            "Delete or change the other row in the target, or drop a unique index that the source does not have. If "
-            "the other row is from another shard, see extract-table in a route. With safe-mode = true it is overwritten."
+            "Delete or change the other row in the target, or drop a unique index that the source does not have. "
+            "If the other row is from another shard, change its key there. With safe-mode = true it is overwritten."
         )
     row = f"the row {key}" if key else "a row"
     text = f"the target rejects {row} of {show_table(table)}: {error.text} (error {error.code}). {remedy}"
@@ -80,8 +80,8 @@ def rejected_row(table: Name, key: str, error: SqlError) -> Blocked:
 
 def too_large(table: Name, key: str) -> Blocked:
     return Blocked(
-        f"the row {key} of {show_table(table)} is too large for max_allowed_packet, which must be twice the size of a "
-        "row. Raise it on source and target: SET GLOBAL max_allowed_packet = 1073741824.",
+        f"the row {key} of {show_table(table)} is too large for max_allowed_packet, which must be twice the size of "
+        "a row. Raise it on source and target: SET GLOBAL max_allowed_packet = 1073741824.",
         table=table,
         key=key,
     )
@@ -141,8 +141,9 @@ class Database:
     def reset_session(self) -> None:
         unlimited = "max_statement_time = 0" if self.is_mariadb else "max_execution_time = 0"
         self.run(
-            f"SET SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, foreign_key_checks = 0, "
-            f"sql_safe_updates = 0, wait_timeout = 86400, group_concat_max_len = {self.packet_bytes}, {unlimited}"
+            f"SET SESSION sql_mode = '{SQL_MODE}', time_zone = '+00:00', timestamp = DEFAULT, {unlimited}, "
+            "foreign_key_checks = 0, sql_safe_updates = 0, sql_select_limit = 18446744073709551615, "
+            f"wait_timeout = 86400, group_concat_max_len = {self.packet_bytes}"
         )
 
     @contextmanager

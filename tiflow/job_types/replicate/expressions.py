@@ -1,4 +1,4 @@
-"""Skips changes by the values of their rows. The target evaluates the expressions, so they mean what they do in SQL."""
+"""Skips changes by the values of their rows. The target evaluates the expressions, which are SQL."""
 
 from collections.abc import Sequence
 

@@ -1,7 +1,7 @@
 """Follows the binary log of one source, from before its tables are copied.
 
 The work is done in sessions. Each begins with new connections and with what the target has committed, and ends with
-the first error. So there is one way to recover, whether a statement, a connection, a server or this process has failed.
+the first error. So there is one way to recover, whether a statement, a server or this process has failed.
 """
 
 import threading
@@ -20,7 +20,7 @@ from tiflow.job_types.replicate.config import Config, Source
 from tiflow.job_types.replicate.database import BINLOG_UNREADABLE, Again, Blocked, Database, SqlError, connect
 from tiflow.job_types.replicate.lag import Lag
 from tiflow.job_types.replicate.lanes import Lanes
-from tiflow.job_types.replicate.problems import Problem, start_over
+from tiflow.job_types.replicate.problems import Activity, Problem, start_over
 from tiflow.job_types.replicate.rules import Rules
 from tiflow.job_types.replicate.schema_changes import SchemaChanges
 from tiflow.job_types.replicate.state import State
@@ -44,6 +44,7 @@ class Follower:
         self.problem = Problem(source_id, log)  #: why the binary log is not followed
         self.table_problems: list[Blocked] = []  #: why tables are not copied
         self.changes = 0  #: applied by this process
+        self.activity = Activity()
 
     def run(self) -> None:
         """Follow the source until `stopping` is set, or until the tables are known if only a copy is wanted."""
@@ -79,8 +80,8 @@ class Follower:
     def _explained(self, error: Blocked | SqlError) -> Blocked | SqlError:
         if isinstance(error, SqlError) and error.code == BINLOG_UNREADABLE:
             return Blocked(
-                f"cannot read the binary log from {self.lag.position} on: {error.text}. If it was purged, keep it for "
-                f"longer in future, and {start_over(self.config)}"
+                f"cannot read the binary log from {self.lag.position} on: {error.text}. If it was purged, keep it "
+                f"for longer in future, and {start_over(self.config)}"
             )
         return error
 
@@ -127,8 +128,10 @@ class _Session:
     def __init__(self, follower: Follower, catalog: Catalog, resources: ExitStack) -> None:
         self._follower, self._catalog = follower, catalog
         self._source, self._state, self._source_id = catalog.source, catalog.state, follower.source.source_id
-        self._schema_changes = SchemaChanges(catalog)
-        self._lanes = Lanes(follower.config, follower.rules, self._state, resources, self._on_applied)
+        self._schema_changes = SchemaChanges(catalog, follower.activity)
+        self._lanes = Lanes(
+            follower.config, follower.rules, self._state, resources, self._on_applied, follower.activity
+        )
         self._saved = self._lanes.start  #: the end of the last batch that the lanes have got
         follower.lag.see_applied(self._saved)
         self._skipped = self._state.value("SELECT skipped FROM sources WHERE source = %s", self._source_id)
@@ -180,8 +183,8 @@ class _Session:
                 pass
             elif isinstance(event, Unsupported):
                 raise Blocked(
-                    f"stopped at the transaction {transaction}: {event.reason}\nRun `tiflow replicate skip <job>`, and "
-                    "then `tiflow replicate check <job> --repair`.",
+                    f"stopped at the transaction {transaction}: {event.reason}\nRun `tiflow replicate skip <job>`, "
+                    "and then `tiflow replicate check <job> --repair`.",
                     statement=f"transaction {transaction}",
                 )
             elif (shape := self._catalog.shape(event)) is not None:
@@ -210,7 +213,7 @@ class _Session:
         elif self._chars > BATCH_CHARS or (self._lanes.is_recovering and self._lanes.joins_at(self._stream.position)):
             self._commit()
         elif (now_s >= self._commit_s or event.idle) and self._lanes.is_free():
-            # Only chunks wait for the position. If the target is the source, each commit is a new transaction to pass.
+            # Only chunks wait for the position. If the target is the source, each commit causes another one.
             if self._batch or self._has_chunks or now_s >= self._save_s:
                 self._commit()
             else:

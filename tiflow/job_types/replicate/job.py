@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import msgspec
@@ -16,7 +17,7 @@ from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
 from tiflow.job_types.replicate.members import Chunks, Follow
 from tiflow.job_types.replicate.prechecks import describe_findings, run_prechecks
-from tiflow.job_types.replicate.problems import Problem, describe
+from tiflow.job_types.replicate.problems import Problem
 from tiflow.job_types.replicate.state import State
 from tiflow.job_types.replicate.status import Overview, Summary, check_of, read_overview, shortened, tables_of
 from tiflow.spec.model import RetryPolicy
@@ -60,10 +61,10 @@ class Replicate(JobMaster):
         self._state: State | None = None
         self._problem = Problem("", self.log)
         self._summary = Summary(self._settings, self.job_id, await self.load(WARNINGS_KEY, []))
-        self._status: dict[str, Any] = {"summary": "running the prechecks", "phase": "prechecks"}
+        self._overview = Overview()
         self._followers_ran_s = time.monotonic()
         self._is_ready = False
-        self.report(self._status)
+        self._publish()
         self.route("GET", "/status", self._get_status)
         self.route("GET", "/tables", self._get_tables)
         self.route("GET", "/check", self._get_check)
@@ -74,21 +75,27 @@ class Replicate(JobMaster):
         self._summary.see_status(worker, time.monotonic())
 
     async def run(self) -> dict[str, int]:
-        await self._prepare()
-        self._is_ready = True
-        declared, overview = None, None
+        async with asyncio.TaskGroup() as tasks:
+            publishing = tasks.create_task(self._publish_forever())  # also while the target does not answer
+            await self._prepare()
+            self._is_ready = True
+            result = await self._supervise()
+            publishing.cancel()
+        self._publish()
+        return result
+
+    async def _supervise(self) -> dict[str, int]:
+        declared = None
         while True:
             try:
-                overview = await self._with_state(self._poll)
+                overview = self._overview = await self._with_state(self._poll)
                 self._problem.clear()
-            except (Blocked, SqlError) as error:
-                self._problem.note(error)
-            if overview is not None:
-                self._publish(overview)
                 if self._settings.task_mode == "full" and overview.phase == "following":
                     return overview.result()
                 if (wanted := self._wanted_workers(overview)) != declared:
                     await self.set_workers(declared := wanted)
+            except (Blocked, SqlError) as error:
+                self._problem.note(error)
             await asyncio.sleep(POLL_S)
 
     # ---- the start
@@ -119,7 +126,7 @@ class Replicate(JobMaster):
                     raise Final(
                         describe_findings(findings) if any(f.fatal for f in findings) else str(error)
                     ) from None
-                self.report(self._status | {"waiting": [describe(error)]})
+                self._problem.note(error)
                 await asyncio.sleep(POLL_S)
 
     # ---- afterwards
@@ -136,10 +143,10 @@ class Replicate(JobMaster):
             raise
         if overview.owner != self.job_id:
             raise Final(f'the job {overview.owner} has taken over the replication with name = "{settings.name}"')
-        is_due = settings.check_after_copy and settings.task_mode != "incremental" and not overview.check_number
-        if is_due and overview.phase == "following":
-            # rows that were in the target before must not be deleted as extra
-            begin_check(settings, state, repair=not settings.ignores("target_empty"))
+        if settings.check_after_copy and overview.has_unchecked and overview.phase == "following":
+            with suppress(ValueError):  # the copy of another table has just begun
+                # rows that were in the target before must not be deleted as extra
+                begin_check(settings, state, repair=not settings.ignores("target_empty"), only_new=True)
             return read_overview(state)
         return overview
 
@@ -159,15 +166,20 @@ class Replicate(JobMaster):
         count = settings.pool_size if overview.phase != "following" and are_followers_placed else 0
         return followers | {f"chunks-{number}": spec("chunks") for number in range(count)}
 
-    def _publish(self, overview: Overview) -> None:
-        status = self._status = self._summary.status(overview, self.workers, self._problem, time.monotonic())
+    async def _publish_forever(self) -> None:
+        while True:
+            self._publish()
+            await asyncio.sleep(POLL_S)
+
+    def _publish(self) -> None:
+        status = self._status = self._summary.status(self._overview, self.workers, self._problem, time.monotonic())
         self.report(shortened(status))
         for source, one in status["sources"].items():
             if one["lag_s"] is not None:
                 self.gauge("replicate_lag_seconds", one["lag_s"], source=source)
         self.gauge("replicate_waiting", "waiting" in status)
-        self.gauge("replicate_copy_progress", overview.copy_progress)
-        self.gauge("replicate_check_different_rows", overview.different - overview.repaired)
+        self.gauge("replicate_copy_progress", self._overview.copy_progress)
+        self.gauge("replicate_check_different_rows", self._overview.different - self._overview.repaired)
 
     async def _with_state(self, work: Callable[[State], T]) -> T:
         def run() -> T:

@@ -38,7 +38,7 @@ class Lag:
             self.position = position
 
     def see_written(self, time_s: float) -> None:
-        """Note when the oldest transaction that is not applied was written. Used for those before the first sample."""
+        """Note when the oldest transaction that is not applied was written. Used before the first sample."""
         self._written_s = time_s
 
     def seconds(self, now_s: float) -> float | None:

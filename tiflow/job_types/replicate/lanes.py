@@ -16,10 +16,12 @@ from tiflow.job_types.replicate.changes import Shape, Step, plan
 from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.database import Again, Blocked, SqlError, rejected_row, too_large
 from tiflow.job_types.replicate.expressions import without_skipped
+from tiflow.job_types.replicate.problems import Activity
 from tiflow.job_types.replicate.rules import Rules
 from tiflow.job_types.replicate.state import Division, State
 
 _FOREIGN_KEY_FAILS = (1451, 1452)
+_SLOW = "the target has not yet taken a batch of changes. Look for locks there with SHOW PROCESSLIST."
 
 
 def earliest(positions: list[Position]) -> Position:
@@ -40,6 +42,7 @@ class Lanes:
         state: The connection that has taken over the source.
         resources: Closes the connections.
         on_applied: Called in another thread with a position and a number of changes, when all lanes have committed.
+        activity: Is told when a batch is written.
     """
 
     def __init__(
@@ -49,7 +52,9 @@ class Lanes:
         state: State,
         resources: ExitStack,
         on_applied: Callable[[Position, int], None],
+        activity: Activity,
     ) -> None:
+        self._activity = activity
         self._source, self._rules, self._on_applied = rules.source_id, rules, on_applied
         self._wanted = config.worker_count
         self._connections = [resources.enter_context(State(config)) for _ in state.positions(self._source)]
@@ -106,7 +111,9 @@ class Lanes:
             for lane, steps in enumerate(plan(batch, self._divisions, len(self._connections)))
             if lane not in self._ahead
         ]
-        for part in wait(parts).done:
+        with self._activity.during(_SLOW):
+            wait(parts)
+        for part in parts:
             part.result()
         if position is None:
             return

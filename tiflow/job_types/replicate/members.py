@@ -97,7 +97,7 @@ class Follow(_ThreadWorker):
             }
             if isinstance(error, Blocked) and error.statement:
                 found["stopped_at"] = {"transaction": error.transaction, "statement": error.statement[:300]}
-            return found | self.status_of([follower.problem], follower.table_problems)
+            return found | self.status_of([follower.problem], follower.activity.if_slow() + follower.table_problems)
 
         await self.run_reporting(follower.run, status)
 

@@ -134,7 +134,8 @@ def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Ite
         is_new = not database.is_mariadb and database.release >= (8, 2)
         status = database.rows("SHOW BINARY LOG STATUS" if is_new else "SHOW MASTER STATUS")[0]
         if status[2] or any(map(rules.wants_schema, filter(None, status[3].split(",")))):
-            problem = f"the binary log has only some schemas: binlog_do_db = {status[2]!r}, binlog_ignore_db = {status[3]!r}"
+            options = f"binlog_do_db = {status[2]!r}, binlog_ignore_db = {status[3]!r}"
+            problem = f"the binary log has only some schemas: {options}"
             yield Flaw(
                 "binlog_db", problem, "Remove these options, or ignore this item if it has all that you replicate."
             )

@@ -1,6 +1,8 @@
 """Errors that a replication waits out: when they are shown, and how soon the work is tried again."""
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from tiflow.job_types.replicate.config import Config
@@ -9,6 +11,7 @@ from tiflow.job_types.replicate.database import DENIED, DISCONNECTED, Blocked, S
 TEXT_CHARS = 2_000
 RECONNECT_S = 0.2
 RETRY_S = 1.0
+SLOW_S = 5.0
 
 
 class Problem:
@@ -46,6 +49,25 @@ class Problem:
         if self.error is not None:
             self._log.info("continuing", source=self._source)
         self._failures, self.error = 0, None
+
+
+class Activity:
+    """What a follower is waiting for in the target. Another thread may ask for it."""
+
+    def __init__(self) -> None:
+        self._current: tuple[float, str] | None = None
+
+    @contextmanager
+    def during(self, text: str) -> Iterator[None]:
+        self._current = time.monotonic(), text
+        try:
+            yield
+        finally:
+            self._current = None
+
+    def if_slow(self) -> list[Blocked]:
+        current = self._current
+        return [Blocked(current[1])] if current and time.monotonic() > current[0] + SLOW_S else []
 
 
 def describe(error: Blocked | SqlError) -> str:

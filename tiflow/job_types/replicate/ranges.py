@@ -85,7 +85,7 @@ class Shard(Side):
     def __init__(self, source: Database, table: Table, destination: Destination, target: Definition) -> None:
         if (definition := read_definition(source, table.name)) is None:
             raise Blocked(
-                f"{show_table(table.name)} cannot be read in the source. Grant SELECT on it, unless it was just dropped.",
+                f"{show_table(table.name)} cannot be read in the source. Unless it was dropped, grant SELECT.",
                 table=table.name,
             )
         self.table = table
@@ -139,8 +139,8 @@ def source_key(source: Definition, mapping: Mapping) -> list[str]:
         if names.keys() >= set(key):
             return [names[name] for name in key]
     raise Blocked(
-        f"the key ({', '.join(mapping.key)}) of {show_table(mapping.target.name)} in the target does not identify the "
-        f"rows of {show_table(source.name)}. Give both tables the same primary key.",
+        f"the key ({', '.join(mapping.key)}) of {show_table(mapping.target.name)} in the target does not identify "
+        f"the rows of {show_table(source.name)}. Give both tables the same primary key.",
         table=source.name,
     )
 

@@ -15,6 +15,7 @@ from tiflow.job_types.replicate.binlog.events import Name, Statement
 from tiflow.job_types.replicate.catalog import Catalog
 from tiflow.job_types.replicate.columns import quote_name
 from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError, quote_table, show_table
+from tiflow.job_types.replicate.problems import Activity
 from tiflow.job_types.replicate.sql import Token, render, tokenize
 from tiflow.job_types.replicate.state import Table, as_json
 
@@ -47,13 +48,14 @@ class Plan(Struct):
 
 
 class SchemaChanges:
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, catalog: Catalog, activity: Activity) -> None:
+        self._activity = activity
         self._catalog, self._rules, self._state = catalog, catalog.rules, catalog.state
         self._folds_names = catalog.source.value("SELECT @@lower_case_table_names") == 1
         self._marker = self._state.schema, f"rename_{_digest(self._rules.source_id)[:16]}"
 
     def apply(self, statement: Statement, transaction: str, *, skip: bool) -> str:
-        """Follow a statement, after all earlier changes are committed. Return what has run in the target, if anything.
+        """Follow a statement, after all earlier changes are committed. Return what has run in the target.
 
         Args:
             statement: From the binary log.
@@ -120,7 +122,7 @@ class SchemaChanges:
     # ---- what to do
 
     def _plan(self, change: ddl.Change, names: list[Name], followed: list[Name]) -> Plan:
-        """`followed` is the part of `names` for which the statement is not skipped. Raises NotFollowed and Blocked."""
+        """`followed`: those of `names` for which the statement is not skipped. Raises NotFollowed and Blocked."""
         if change.event == "create table":
             return self._create(change) if followed else Plan()
         tables = [table for name in dict.fromkeys(names) if (table := self._catalog.table(name))]
@@ -256,7 +258,8 @@ class SchemaChanges:
         with self._state.transaction():
             self._state.invalidate_chunks(plan.targets)
             self._save(Progress(id_, fingerprint))
-        with self._state.session_like(statement.session):
+        running = f"this statement is running in the target, and later changes wait for it:\n{plan.sql[:SHOWN_CHARS]}"
+        with self._activity.during(running), self._state.session_like(statement.session):
             self._state.run(sql)
 
     def _fingerprint(self, plan: Plan) -> str:

@@ -43,7 +43,9 @@ def tokenize(sql: str, *, ansi_quotes: bool = False, backslash_escapes: bool = T
 
 def render(tokens: Iterable[Token]) -> str:
     pairs = pairwise([Token(""), *tokens])
-    return "".join(" " * bool(new.spaced or (old.word.isalpha() and new.name)) + new.text for old, new in pairs).strip()
+    return "".join(
+        " " * bool(new.spaced or (old.word.isalpha() and new.name)) + new.text for old, new in pairs
+    ).strip()
 
 
 def name_token(name: str) -> Token:

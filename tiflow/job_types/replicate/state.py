@@ -32,6 +32,7 @@ _TABLES = {
         target_schema VARCHAR(64) NOT NULL, target_table VARCHAR(64) NOT NULL,
         version BIGINT NOT NULL DEFAULT 0 COMMENT 'grows before and after each schema change',
         overwrite BIGINT NOT NULL COMMENT 'not 0: a chunk may have written a row that a change will insert',
+        unchecked BOOL NOT NULL COMMENT 'whether no check has begun since its copy',
         rows_copied BIGINT NOT NULL DEFAULT 0, rows_estimated BIGINT NOT NULL,
         KEY (source, source_schema, source_table), KEY (target_schema, target_table)""",
     "chunks": """
@@ -166,8 +167,8 @@ class State(Database):
         """Begin to replicate a table. `copy_rows`: the estimated number of rows to copy; None: there is no copy."""
         self.run(
             "INSERT INTO `tables` (source, source_schema, source_table, target_schema, target_table, overwrite, "
-            "rows_estimated) VALUES (%s, %s, %s, %s, %s, %s, %s)",
-            *(source, *name, *target, copy_rows is not None, copy_rows or 0),
+            "unchecked, rows_estimated) VALUES %s",
+            (source, *name, *target, copy_rows is not None, copy_rows is not None, copy_rows or 0),
         )
         if copy_rows is not None:
             self.add_chunk(self.value("SELECT LAST_INSERT_ID()"), source, "copy")
@@ -211,7 +212,7 @@ class State(Database):
 
     def open_tables(self, kind: Kind) -> set[int]:
         """Return the ids of the tables that have chunks of this kind."""
-        query = "SELECT DISTINCT t.id FROM chunks c JOIN `tables` t ON t.id = c.table_id WHERE kind = %s AND t.source IN %s"
+        query = "SELECT t.id FROM chunks c JOIN `tables` t ON t.id = c.table_id WHERE kind = %s AND t.source IN %s"
         return {row[0] for row in self.rows(query, kind, self.source_ids)}
 
 

@@ -17,25 +17,26 @@ TABLES_MAX = 10_000  #: in an answer
 
 
 class Overview(Struct, frozen=True):
-    """The state at one moment."""
+    """The state at one moment; by default, before it is known."""
 
-    owner: str
-    phase: Literal["copying", "checking", "following"]
-    tables: dict[str, int]  #: their number, by source
-    copied: int  #: rows
-    to_copy: int  #: estimated, including those that are copied
-    check_number: int  #: 0: there was none
-    is_checking: bool
-    repairs: bool
-    checked: int
-    to_check: int
-    different: int
-    repaired: int
-    awaited: list[str]  #: schema changes that some shards have yet to make
+    owner: str = ""
+    phase: Literal["prechecks", "copying", "checking", "following"] = "prechecks"
+    tables: dict[str, int] = {}  #: their number, by source
+    copied: int = 0  #: rows
+    to_copy: int = 0  #: estimated, including those that are copied
+    has_unchecked: bool = False  #: whether a table was copied since the last check
+    check_number: int = 0  #: 0: there was none
+    is_checking: bool = False
+    repairs: bool = False
+    checked: int = 0
+    to_check: int = 0
+    different: int = 0
+    repaired: int = 0
+    awaited: list[str] = []  #: schema changes that some shards have yet to make
 
     @property
     def copy_progress(self) -> float:
-        return self.copied / max(self.to_copy, self.copied + 1) if self.phase == "copying" else 1.0
+        return self.copied / max(self.to_copy, self.copied + 1) if self.phase in ("prechecks", "copying") else 1.0
 
     def check(self) -> dict[str, Any]:
         state = "running" if self.is_checking else "done"
@@ -69,6 +70,7 @@ def read_overview(state: State) -> Overview:
         tables={row[0]: row[1] for row in sources},
         copied=sum(int(row[2]) for row in sources),
         to_copy=sum(int(row[3]) for row in sources),
+        has_unchecked=bool(state.tables("unchecked")),
         check_number=number,
         is_checking=bool(checking),
         repairs=bool(repairs),
@@ -141,7 +143,7 @@ class Summary:
             "warnings": self.warnings + overview.awaited,
         }
         speed = f"{status['rows_per_s']:,.0f} changes/s"
-        if overview.phase != "following":
+        if overview.phase in self._rates:
             is_copying = overview.phase == "copying"
             done, total = (overview.copied, overview.to_copy) if is_copying else (overview.checked, overview.to_check)
             rate, total = self._rates[overview.phase].update(done, now_s), max(total, done)
@@ -156,9 +158,9 @@ class Summary:
             status["copy_rows_per_s"], speed = round(rate * is_copying, 1), f"{rate:,.0f} rows/s"
         if overview.check_number:
             status["check"] = overview.check()
-        if overview.different > overview.repaired:
+        if unrepaired := overview.different - overview.repaired:
             status["warnings"].append(
-                f"check {overview.check_number} has found {overview.different - overview.repaired:,} rows that differ; "
+                f"check {overview.check_number} has found {unrepaired:,} rows that differ; "
                 f"run `tiflow replicate check {self._job_id} --repair`"
             )
         status |= self._errors(workers, problem)
@@ -166,7 +168,7 @@ class Summary:
         parts = [f"{overview.phase} {count:,} table{'s' * (count != 1)}", speed]
         if status["lag_s"] is not None:
             parts.append(f"lag {status['lag_s']:.1f} s")
-        return {"summary": "; ".join(parts)} | status
+        return {"summary": "starting" if overview.phase == "prechecks" else "; ".join(parts)} | status
 
     def _source(self, worker: WorkerView | None, tables: int, now_s: float) -> dict[str, Any]:
         status, lag_s, is_fresh = worker.status if worker else {}, None, False

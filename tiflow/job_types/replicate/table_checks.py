@@ -67,7 +67,7 @@ class TableChecks:
                 if key.cascades and key.child in listed:
                     self._cascading.add(rules.destination(key.child).table)
                     if key.parent not in listed:
-                        problem = f"changes of {show_table(key.parent)} cascade to {show_table(key.child)} without being logged"
+                        problem = f"changes of {show_table(key.parent)} cascade to {show_table(key.child)} unlogged"
                         yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
 
     def _rules(self, rules: Rules, source: Database, names: list[Name]) -> Iterator[Flaw]:

@@ -143,8 +143,9 @@ class Mapping:
             keys := [key for key in target.row_keys() if given.keys() >= set(key) > self.constants.keys() & set(key)]
         ):
             raise Blocked(
-                f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of columns "
-                "that are NOT NULL, and none of them may be ignored. Add one, or put the table into ignore-tables.",
+                f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of "
+                "columns that are NOT NULL, without ignored columns. Put the table into ignore-tables with "
+                "`tiflow job update <job> FILE`, and take it out again when it has a key.",
                 table=source,
             )
         self.key = keys[0]
