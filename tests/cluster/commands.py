@@ -134,6 +134,7 @@ LINES = (
 OTHERS = {
     "dev", "master", "executor", "completion", "cert ca", "cert issue", "cluster backup", "cluster restore",
     "raft backup", "raft restore", "raft log", "metadata migrate", "metadata move", "metadata status",
+    "replicate precheck", "replicate status", "replicate check", "replicate skip",
 }  # fmt: skip
 
 

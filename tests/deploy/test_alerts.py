@@ -82,6 +82,9 @@ CASES: list[tuple[str, Series, Series]] = [
     ("MetadataBehind ticket", {"metadata_available": 0}, {"metadata_available": "1x6 0x10"}),
     ("MetadataBehind ticket", {"metadata_lag_revisions": 10_001}, {"metadata_lag_revisions": 9_999}),
     ("CertificateExpires ticket", {"certificate_expires_soon": 1}, {"certificate_expires_soon": 0}),
+    ("ReplicationLag ticket", {"job_replicate_lag_seconds": 61}, {"job_replicate_lag_seconds": "0x8 900x8"}),
+    ("ReplicationLag ticket", {"job_replicate_lag_seconds": 61}, {"job_replicate_lag_seconds": 59}),
+    ("ReplicationWaiting page", {"job_replicate_waiting": "0x9 1x6"}, {"job_replicate_waiting": "0x12 1x3"}),
 ]
 
 
@@ -97,7 +100,8 @@ def case(series: Series, target: str, alert: str = "", *severities: str) -> dict
         name, _, labels = key.partition(" ")
         name = name if name == "up" else f"tiflow_{name}"
         values = value if isinstance(value, str) else f"{value}x70"
-        inputs.append({"series": f'{name}{{{target},instance="m1",{labels}}}', "values": values})
+        scraped = re.sub(r'job="(.*?)"', r'job="\1-jobs"', target) if name.startswith("tiflow_job_") else target
+        inputs.append({"series": f'{name}{{{scraped},instance="m1",{labels}}}', "values": values})
     firing = [{"labels": f'{{alertname="Tiflow{alert}",severity="{one}"}}', "value": 1} for one in severities]
     query = f'max by (alertname, severity) (ALERTS{{alertstate="firing",{target}}}) # {series}'
     check = {"expr": query, "eval_time": f"{minute}m", "exp_samples": firing}
@@ -129,7 +133,7 @@ def test_the_chart_has_the_same_alerts_and_dashboard(tmp_path: Path):
     job = found["ServiceMonitor", "t-server-master"]["spec"]["endpoints"][0]["relabelings"][0]["replacement"]
     (tmp_path / "rules.json").write_text(json.dumps(found["PrometheusRule", "t-alerts"]["spec"]))
 
-    check_cases(tmp_path / "rules.json", f'job="{job}",namespace="n"', CASES[:1], tmp_path / "tests.json")
+    check_cases(tmp_path / "rules.json", f'job="{job}",namespace="n"', [CASES[0], CASES[-1]], tmp_path / "tests.json")
     assert (CHART / "files" / "alerts.yaml").read_text() == (MONITORING / "alerts.yaml").read_text()
     assert found["ConfigMap", "t-dashboard"]["data"]["tiflow.json"] == (MONITORING / "dashboard.json").read_text()
 

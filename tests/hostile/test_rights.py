@@ -35,7 +35,7 @@ ALLOWED = {
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
-    "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal",
+    "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
     "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
     "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",

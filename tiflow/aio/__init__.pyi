@@ -237,8 +237,8 @@ class Client:
         """List the files that were kept for a job, as selected by its `outputs`. Raises NotFound."""
     def read_file(self, file: TaskFile) -> AsyncGenerator[bytes]:
         """Yield the content of a file from `files`, in parts. Raises NotFound or Unavailable."""
-    async def ask(self, id: str, path: str) -> MemberReply:
-        """Send a GET request to a member of a long-running job, and return its answer."""
+    async def ask(self, id: str, path: str, *, post: object = None) -> MemberReply:
+        """Send a GET or POST request to a member of a long-running job, and return its answer."""
     async def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job."""
     async def signal(self, job: str | JobHandle, name: str, value: object = None) -> None:

@@ -30,6 +30,7 @@ COMMANDS = {
     "top": ("tiflow.cli.top:top", "Show jobs and executors live, on the full screen."),
     "job": ("tiflow.cli.job:job", "Submit, watch and manage jobs."),
     "deploy": ("tiflow.cli.deploy:deploy", "Deploy the durable jobs of a Python file."),
+    "replicate": ("tiflow.cli.replicate:replicate", "Check and inspect jobs that replicate a database."),
     "schedule": ("tiflow.cli.schedule:schedule", "Run jobs on a cron schedule."),
     "project": ("tiflow.cli.project:project", "Manage projects: quotas and shares of the slots."),
     "executor": ("tiflow.cli.executor:executor", "Run an executor; inspect and drain executors."),

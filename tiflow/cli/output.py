@@ -15,6 +15,7 @@ import click
 from tiflow.cli.cells import cut
 from tiflow.cli.options import given
 from tiflow.terminal import escape
+from tiflow.terminal import span as span
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
 
@@ -218,17 +219,3 @@ def local_time(at_ms: int) -> str:
 
 def _zoned(at_ms: int) -> datetime:
     return datetime.fromtimestamp(at_ms / 1_000, UTC).astimezone(UTC if given().utc else None)
-
-
-def span(seconds: float) -> str:
-    """Format a duration in at most two units: `350ms`, `2.4s`, `3m12s`, `5h07m`, `3d04h`."""
-    seconds = max(0.0, seconds)
-    if seconds < 1:
-        return f"{seconds * 1_000:.0f}ms"
-    if seconds < 60:
-        return f"{seconds:.3g}s"
-    minutes, rest_s = divmod(int(seconds), 60)
-    if minutes < 60:
-        return f"{minutes}m{rest_s:02}s"
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}h{minutes:02}m" if hours < 24 else f"{hours // 24}d{hours % 24:02}h"

@@ -6,9 +6,10 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
+from msgspec import json
 from msgspec.structs import asdict, replace
 
 from tiflow import ids
@@ -18,6 +19,7 @@ from tiflow.client.fetch import Fetcher
 from tiflow.client.files import FileList, TaskFile, list_files
 from tiflow.client.job_list import LIST_MAX, JobList, find_jobs, several
 from tiflow.client.logs import LogChunk, read_logs
+from tiflow.client.member_progress import follow_members
 from tiflow.client.options import check_type
 from tiflow.client.progress import follow, how_far
 from tiflow.client.results import Collector, Result
@@ -60,6 +62,7 @@ else:  # most commands do not need them
     hints = Deferred("tiflow.spec.python.hints")
 
 POLL_S_MIN, POLL_S_MAX = 0.002, 0.1  #: pauses of a wait with a time limit
+MEMBERS_POLL_S = 0.5  #: longest pause of a wait that shows the progress of a long-running job
 NO_ROWS = 1 << 53  #: first row for a watch that needs no rows
 
 
@@ -307,27 +310,31 @@ class JobMethods(ClusterMethods):
             OutcomeUnknown: The job has not ended within `timeout_s`.
         """
         check_type("timeout_s", timeout_s, float | None)
-        states = self._states(id, timeout_s)
-        return follow(states, lambda: self.get(id).waiting) if progress else deque(states, maxlen=1)[0]
+        states = self._states(id, timeout_s, with_members=progress)
+        if not progress:
+            return deque(states, maxlen=1)[0]
+        states = chain([first := next(states)], states)
+        return follow_members(states) if first.long_running else follow(states, lambda: self.get(id).waiting)
 
-    def _states(self, id: str, timeout_s: float | None) -> Iterator[JobInfo]:
-        """Yield states of a job until it has ended. Raises the errors of `wait`."""
+    def _states(self, id: str, timeout_s: float | None, *, with_members: bool = False) -> Iterator[JobInfo]:
+        """Yield states of a job until it has ended. Raises the errors of `wait`. The updates of a watch lack the
+        members of a long-running job, so `with_members` polls."""
         pause_s = POLL_S_MIN
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
             yield (job := self.get(id))
             if job.ended:
                 return
-            if deadline_s is None:
+            if deadline_s is None and not (with_members and job.long_running):
                 for update in self._watch(id, job.uid, lambda: NO_ROWS):
                     yield (job := update.job)
                 if job.ended:
                     return
                 continue
-            if time.monotonic() >= deadline_s:
+            if (left_s := pause_s if deadline_s is None else deadline_s - time.monotonic()) <= 0:
                 raise OutcomeUnknown(f"job {id} is still {job.state} after {timeout_s:g} s{how_far(job)}")
-            time.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
-            pause_s = min(1.5 * pause_s, POLL_S_MAX)
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(1.5 * pause_s, MEMBERS_POLL_S if with_members and job.long_running else POLL_S_MAX)
 
     def results(
         self, id: str, *, ordered: bool = True, outcomes: bool = False, pickles: bool = True, rerun_lost: bool = False
@@ -498,18 +505,26 @@ class JobMethods(ClusterMethods):
         )
         return self._executors.read(file.address, request)
 
-    def ask(self, id: str, path: str) -> MemberReply:
-        """Send a GET request to a member of a long-running job, and return its answer.
+    def ask(self, id: str, path: str, *, post: object = None) -> MemberReply:
+        """Send a GET or POST request to a member of a long-running job, and return its answer.
 
         Args:
             id: The job id.
             path: A route of the job master, or workers/NAME/PATH. It may have a query.
+            post: Send a POST request with this value as JSON. It needs the role submitter. Default: a GET request.
 
         Raises:
             NotFound: The job or the worker does not exist.
             FailedPrecondition: The job has no job master, or the member does not run.
+            OutcomeUnknown: The member may or may not have handled the POST request, which is never repeated.
         """
-        return self._masters.call(api.ReadMember(id, path))
+        if post is None:
+            return self._masters.call(api.ReadMember(id, path))
+        try:
+            body = json.encode(post)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidArgument(f"post: cannot be sent as JSON: {error}") from None
+        return self._masters.call(api.PostToMember(id, path, body))
 
     def checkpoints(self, id: str, *, attempt: int = 0, holder: str = "", uid: int = 0) -> Checkpoints:
         """Return the checkpoints of a long-running job.

@@ -74,8 +74,8 @@ def _may_prepare(info: "JobInfo") -> bool:
 
 
 class _Idle:
-    """Finds out why tasks wait, once none has run for IDLE_S. The members of a long-running job should all run, so it
-    asks about them every IDLE_S."""
+    """Finds out why tasks wait, once none has run for IDLE_S. The tasks of a durable job say nothing about that, so
+    it asks about such a job every IDLE_S."""
 
     def __init__(self, reasons: Callable[[], Sequence[str]]) -> None:
         self._reasons = reasons

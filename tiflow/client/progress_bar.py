@@ -18,7 +18,8 @@ class ProgressBar:
     """A line on stderr that a thread redraws, and that is erased at the end."""
 
     def __init__(self) -> None:
-        self._began_s, self._share, self._text, self._line = time.monotonic(), 0.0, "", ""
+        self._began_s, self._text, self._line = time.monotonic(), "", ""
+        self._share: float | None = 0.0
         self._messages: deque[str] = deque()
         self._done, self._lock = threading.Event(), threading.Lock()
         self._hiders = 0
@@ -36,8 +37,9 @@ class ProgressBar:
         with self._lock:
             self._write("")
 
-    def show(self, done: int, total: int, text: str) -> None:
-        self._share, self._text = min(1.0, done / total) if total else 0.0, text
+    def show(self, done: float, total: float | None, text: str) -> None:
+        """Without a `total`, the work has no end, and only the time and the text are shown."""
+        self._share, self._text = None if total is None else min(1.0, done / total) if total else 0.0, text
 
     def say(self, message: str) -> None:
         """Print a line above the bar, where it is not cut."""
@@ -46,10 +48,11 @@ class ProgressBar:
     def _redraw(self) -> None:
         while not self._done.wait(REDRAW_S):
             minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
-            bar = ("█" * int(self._share * WIDTH)).ljust(WIDTH, "░")
+            share = self._share
+            bar = "" if share is None else f"{'█' * int(share * WIDTH):░<{WIDTH}} {int(share * 100):3}% "
             with self._lock:
                 if not self._hiders:
-                    self._write(f"{bar} {int(self._share * 100):3}% {minutes}:{seconds:02} {escape(self._text)}")
+                    self._write(f"{bar}{minutes}:{seconds:02} {escape(self._text)}")
 
     def _write(self, line: str) -> None:
         with suppress(OSError, ValueError):  # the terminal is gone

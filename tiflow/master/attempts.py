@@ -93,11 +93,19 @@ class AttemptService:
         return await offload(partial(job_errors, self._copy(state, job, 0 if has_failed else job.result_rows), job))
 
     async def read_member(self, request: api.ReadMember, caller: Caller) -> MemberReply:
+        return await self._ask_member(request, pb.AskMemberRequest(method="GET"))
+
+    async def post_to_member(self, request: api.PostToMember, caller: Caller) -> MemberReply:
+        headers = {"content-type": "application/json"}
+        return await self._ask_member(request, pb.AskMemberRequest(method="POST", headers=headers, body=request.body))
+
+    async def _ask_member(
+        self, request: api.ReadMember | api.PostToMember, message: pb.AskMemberRequest
+    ) -> MemberReply:
         state, job = await self._find(request.id)
         if not job.spec.framework:
             raise FailedPrecondition(f"job {job.id} has no job master; only long-running jobs answer requests")
-        path, _, query = request.path.removeprefix("/").partition("?")
-        message = pb.AskMemberRequest(method="GET", query=query)
+        path, _, message.query = request.path.removeprefix("/").partition("?")
         try:
             reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
         except Unavailable as error:  # which would mean to the client that no master answers

@@ -31,8 +31,9 @@ from tiflow.sched.model import Job, Placement
 from tiflow.sched.state import State
 from tiflow.sched.workers import WorkerTask, members
 from tiflow.spec.items import is_value
+from tiflow.spec.job_status import JobStatus
 from tiflow.spec.model import ERROR_CHARS_MAX
-from tiflow.spec.views import MemberInfo, decode_status
+from tiflow.spec.views import Explanation, MemberInfo, decode_status
 
 UPDATE_INTERVAL_S = 0.02  #: minimum time between two updates of a job master, in seconds
 PART_BYTES_MAX = 4 << 20  #: maximum size of the rows in one message
@@ -161,6 +162,15 @@ class MemberTracker:
                 )
             )
         return sorted(found, key=_display_order)
+
+    def explain(self, uid: int) -> Iterator[Explanation]:
+        """Yield what the running job master of a job says that it waits for."""
+        reported = self._reported.get((uid, MASTER_GROUP, 0))
+        if reported is not None and reported.placement in self._machine.state.placements:
+            for text in JobStatus.parse(decode_status(reported.status)).waiting:
+                yield Explanation(
+                    MASTER_GROUP, waiting=0, total=1, held=text, executors=0, filters=(), candidates=0, summary=text
+                )
 
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:
         """Return (job id, name of the member, metric) for all running attempts. The state may change meanwhile."""

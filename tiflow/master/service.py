@@ -5,7 +5,7 @@ so that an answer is never older than its request.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import astuple, replace
@@ -231,7 +231,7 @@ class Service(StateReader):
 
     async def _explain(self, job: Job) -> list[Explanation]:
         reasons = []
-        for reason in self.leader.placing.explain(job.uid):
+        for reason in _explanations(self.leader, job.uid):
             reasons.append(reason)
             # let other tasks run: a job may have a hundred groups, and a cluster thousands of executors
             await asyncio.sleep(0)
@@ -245,7 +245,8 @@ class Service(StateReader):
 
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
         """See `WaitReasons.of`. A follower knows none."""
-        return await self._reasons.of(jobs, leader.placing.explain) if (leader := self.reading_leader) else {}
+        leader = self.reading_leader
+        return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid)) if leader else {}
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
         _, job = await self.find(await self.read(), request.id)
@@ -469,3 +470,8 @@ class Service(StateReader):
         state = self.state
         job = state.job_of(job.uid) or job
         return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept)
+
+
+def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
+    yield from leader.members.explain(uid)
+    yield from leader.placing.explain(uid)

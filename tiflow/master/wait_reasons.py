@@ -50,4 +50,4 @@ def _reason(job: JobInfo, first: Explanation | None) -> Reason:
         return Reason("", False, job.revision, monotonic())
     has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
     is_urgent = has_none or (job.long_running and not first.candidates)
-    return Reason(first.summary, is_urgent, job.revision, monotonic(), first.awaits_step)
+    return Reason(first.summary.partition("\n")[0], is_urgent, job.revision, monotonic(), first.awaits_step)

@@ -81,6 +81,7 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
     """Base class of all methods. The name of the class is that of the method."""
 
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
+    repeatable: ClassVar[bool] = True  #: whether it may be sent again if its outcome is unknown
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
 
@@ -218,11 +219,20 @@ class RestartJob(Request[JobInfo], frozen=True):
 
 
 class ReadMember(Request[MemberReply], frozen=True):
-    """Send a GET request to a member of a framework job. Other methods are not offered: clients repeat requests."""
+    """Send a GET request to a member of a framework job."""
 
     reads = True
     id: Text
     path: Text  #: as below /api/v1/jobs/ID/, with the query
+
+
+class PostToMember(Request[MemberReply], frozen=True):
+    """Send a POST request to a member of a framework job."""
+
+    repeatable = False
+    id: Text
+    path: Text  #: see `ReadMember`
+    body: Annotated[bytes, Meta(max_length=1 << 20)]  #: JSON
 
 
 class UpdateJob(Request[JobChange], frozen=True):

@@ -1,8 +1,8 @@
 """Calls from a client to the masters, with retries until one of them answers.
 
-All commands are idempotent, so a call with an unknown outcome is repeated. A master that is not the leader returns
-the leader's address (NotLeader), which is tried next. A follower forwards calls, which takes time, so a client that
-makes many calls looks for the leader in the background.
+Commands are idempotent, so a call with an unknown outcome is repeated, unless it is not `repeatable`. A master that
+is not the leader returns the leader's address (NotLeader), which is tried next. A follower forwards calls, which
+takes time, so a client that makes many calls looks for the leader in the background.
 """
 
 import os
@@ -163,10 +163,14 @@ class MasterChannel:
             metadata = self.metadata(address)
             try:
                 call = self.channel(address).unary_unary(api.path(kind))
-                reply = call(data, timeout=search.attempt_s(), metadata=metadata)
+                reply = call(
+                    data, timeout=search.attempt_s() if kind.repeatable else self.timeout_s, metadata=metadata
+                )
             except grpc.RpcError as error:
                 if self._has_new_token(error, address, metadata):
                     continue
+                if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
+                    raise OutcomeUnknown(f"{unknown}; check whether the request has taken effect") from None
                 try:
                     search.failed(address, error, write=write)
                 except TiflowError as verdict:

@@ -82,6 +82,7 @@ RIGHTS: Final = {
     "JobEvents": _VIEW_JOB,
     "GetJobStory": _VIEW_JOB,
     "ReadMember": _VIEW_JOB,
+    "PostToMember": _CHANGE_MEMBER,
     # ---- pools, workers and checkpoints
     "AddGroup": Right(SUBMITTER, repeats=True, adds=True, uid="uid"),
     "CloseGroups": _CHANGE_POOL,

@@ -222,7 +222,7 @@ class Filter(Struct, frozen=True):
 
 
 class Explanation(Struct, frozen=True):
-    """The reasons why tasks of a group wait."""
+    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running job master waits for."""
 
     group: str  #: name of the group
     waiting: int  #: waiting tasks

@@ -13,6 +13,7 @@ from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.selection import Action, read_ids, select, selection_options
 from tiflow.cli.job.text import verdict
 from tiflow.cli.names import JOB
+from tiflow.cli.options import given
 from tiflow.cli.output import echo, print_data
 from tiflow.cli.several import for_each
 from tiflow.cli.tasks import Task, TaskType
@@ -197,7 +198,9 @@ def _wait(ids: Sequence[str], timeout_s: float | None, as_list: bool) -> int:
 
     def ended(id: str) -> "JobInfo":
         try:
-            job = client.wait(id, timeout_s=timeout_s and max(0.0, began_s + timeout_s - time.monotonic()))
+            progress = not given().quiet and client.get(id).long_running
+            left_s = timeout_s and max(0.0, began_s + timeout_s - time.monotonic())
+            job = client.wait(id, timeout_s=left_s, progress=progress)
         except OutcomeUnknown:
             if not (job := client.get(id)).ended:
                 from tiflow.client.progress import how_far

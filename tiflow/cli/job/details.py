@@ -13,7 +13,7 @@ from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, task_name, took
 from tiflow.cli.names import JOB
 from tiflow.cli.options import given
-from tiflow.cli.output import echo, print_fields, print_table, span, when
+from tiflow.cli.output import echo, is_wide, print_fields, print_table, span, when
 from tiflow.cli.several import for_each
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.terminal import size
@@ -100,7 +100,9 @@ def _follow_up(info: "FollowUpInfo") -> str:
 
 
 def _show_job(client: "Client", info: "JobInfo") -> None:
-    failed = _first_failed(client, info)
+    from tiflow.spec.job_status import JobStatus
+
+    failed, status = _first_failed(client, info), JobStatus.of(info)
     print_fields(
         [
             ("id", info.id),
@@ -114,6 +116,8 @@ def _show_job(client: "Client", info: "JobInfo") -> None:
             ("started", when(info.started_at_ms)),
             ("ended", when(info.ended_at_ms)),
             ("took", took(info)),
+            ("status", status.summary),
+            ("progress", status.progress),
             ("error", info.error if failed is None or info.error.strip() not in failed.reason else ""),
             *(_failure_fields(info, failed) if failed else ()),
             ("see", f"tiflow job logs {info.id}" * (info.durable and info.state == "Failed")),
@@ -161,6 +165,12 @@ def _show_steps(client: "Client", info: "JobInfo") -> None:
         echo(f"… {page.total} in total; see `tiflow job steps {info.id}`")
 
 
+def _status_cell(status: dict[str, Any]) -> str:
+    if isinstance(summary := status.get("summary"), str) and summary and not is_wide():
+        return cell_text(summary)
+    return " ".join(f"{key}={cell(value)}" for key, value in status.items()) or "-"
+
+
 def _show_members(info: "JobInfo") -> None:
     print_table(
         ("MEMBER", "STATE", "ATTEMPT", "EXECUTOR", "REPORTED", "STATUS", "LAST ERROR"),
@@ -171,7 +181,7 @@ def _show_members(info: "JobInfo") -> None:
                 one.attempt or "-",
                 one.executor or "-",
                 "-" if one.status_age_s is None else f"{span(one.status_age_s)} ago",
-                " ".join(f"{key}={cell(value)}" for key, value in one.status.items()) or "-",
+                _status_cell(one.status),
                 cell_text(one.error) or "-",
             )
             for one in info.members[:SHOWN_MEMBERS]

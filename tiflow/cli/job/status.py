@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @command(reads=True)
 @click.argument("job_ids", metavar="ID...", type=JOB, nargs=-1, required=True)
 def explain(job_ids: tuple[str, ...]) -> int:
-    """Explain why tasks of a job are waiting.
+    """Explain why tasks of a job are waiting, and what its job master waits for.
 
     For each group the table shows how many executors each condition excludes.
 

@@ -70,15 +70,18 @@ def run(
             print_id(handle)
             return 0
         outlast_outages()
-        info, states = follow_job(handle), set()
+        info, states = follow_job(handle, long_running=spec.framework), set()
         if results_file is not None:
             states = write_results(results_file, handle.results(outcomes=True, pickles=False))
     if not (output == "-" and given().quiet) and not print_data(info):
         with_results = {group.name for group in spec.groups if _has_results(group)}
         if results_file is None:
             _show_results(handle, info, with_results)
-        for line in summary(client, info) if info.failed else ():
-            echo(line, err=True)
+        if info.long_running and info.state == "Failed":  # the verdict has the error, which may be cut
+            note(f"output: `tiflow job logs {info.id}`")
+        else:
+            for line in summary(client, info) if info.failed else ():
+                echo(line, err=True)
         if info.succeeded and not (with_results or info.failed):
             note(f"output: `tiflow job logs {info.id}{' --all' * (info.total > 1)}`")
     if not given().quiet or info.state != "Finished":
@@ -204,16 +207,17 @@ def _show_check(info: "JobInfo") -> None:
             echo(re.sub(r"\d+ of \d+ tasks wait: (.*); they are about to be placed", _STARTS, reason))
 
 
-def follow_job(handle: "JobHandle") -> "JobInfo":
+def follow_job(handle: "JobHandle", *, long_running: bool = False) -> "JobInfo":
     from tiflow.client.progress import follow
 
     note(f"submitted job {handle.id}")
-    reported: set[tuple[str, int]] = set()
     try:
+        if long_running:
+            return handle.client.wait(handle.id, progress=not given().quiet)
         updates = handle.client.watch(handle.id)
         if given().quiet:
             return deque(updates, maxlen=1)[0]
-        return follow(updates, lambda: _reasons(handle.info(), reported))
+        return follow(updates, lambda: handle.info().waiting)
     except KeyboardInterrupt:
         echo(
             f"job {handle.id} has not ended; `tiflow job wait {handle.id}` waits for it, "
@@ -242,12 +246,3 @@ def _show_results(handle: "JobHandle", info: "JobInfo", groups: set[str]) -> Non
     total = sum(group.total for group in info.groups if group.name in groups)
     if total > SHOWN_RESULTS and (shown or info.succeeded):
         echo(f"… {total} in total; see `tiflow job results {info.id}`, or use --output FILE")
-
-
-def _reasons(info: "JobInfo", reported: set[tuple[str, int]]) -> list[str]:
-    """Return why tasks wait, beginning with the errors of members that are retried. `reported`: names and attempts of
-    those that were returned before."""
-    failed = [one for one in info.members if one.error and one.attempt and one.state != "stuck"]
-    failed = [one for one in failed if (one.name, one.attempt) not in reported]
-    reported.update((one.name, one.attempt) for one in failed)
-    return [f"{one.name} is retried (attempt {one.attempt}): {one.error.strip()}" for one in failed] + [*info.waiting]

@@ -29,7 +29,8 @@ _REASONS = (
 
 def verdict(info: "JobInfo") -> str:
     if info.long_running:  # its workers come and go, so their number says nothing
-        return f"job {info.id} is {info.state} after {took(info)}"
+        error = f": {info.error.strip()}" if info.state == "Failed" and info.error else ""
+        return f"job {info.id} is {info.state} after {took(info)}{error}"
     if info.durable:
         return f"job {info.id} is {info.state} after {took(info)}" + f": {info.error.strip()}" * bool(info.error)
     if not info.total:

@@ -15,6 +15,7 @@ from tiflow.job_types.cvs.ends import open_source
 from tiflow.job_types.cvs.members import PAGE, READER, Reader, Writer, ask_reader
 from tiflow.job_types.cvs.tree import DIRECTORY, Entry, Found, Shard, Unlisted, shards, walk
 from tiflow.spec.model import RetryPolicy
+from tiflow.terminal import size
 
 SHARDS_PER_WRITER = 2  #: shards that are assigned to a writer at the same time
 READY_MAX = 16  #: shards that wait for a writer
@@ -103,7 +104,7 @@ class Cvs(JobMaster):
         finally:
             saving.cancel()
         await self._save()
-        self.report(self._summary())
+        self._report()
         if self.progress.failed and settings.on_error == "fail":
             shown = "; ".join(f"{path}: {error}" for path, error in self.progress.errors[:5])
             raise Final(f"{self.progress.failed} of the entries could not be copied: {shown}")
@@ -121,7 +122,7 @@ class Cvs(JobMaster):
                     await self._send_ready(writer)
                 while self.shards and (number := next(iter(self.shards))) in self.ended:
                     self.progress.add(self.shards.pop(number), self.ended.pop(number))
-                self.report(self._summary())
+                self._report()
 
     # ---- shards
 
@@ -259,6 +260,13 @@ class Cvs(JobMaster):
 
     async def _save(self) -> None:
         await self.save("progress", to_builtins(self.progress, builtin_types=(bytes,)))
+
+    def _report(self) -> None:
+        done = self.progress
+        listed = f"{self.listed:,} listed{'' if self.all_listed else ' so far'}"
+        failed = f"{done.failed:,} failed" + "".join(f", first {path}: {error}" for path, error in done.errors[:1])
+        summary = f"{done.files:,} files copied ({size(done.bytes)}), {done.same:,} unchanged; {listed}; {failed}"
+        self.report(self._summary() | {"summary": summary})
 
     def _summary(self) -> dict[str, Any]:
         progress = self.progress

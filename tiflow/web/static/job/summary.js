@@ -22,6 +22,8 @@ import {
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
 import { Grid } from "./grid.js";
+import { Replication } from "./replicate.js";
+import { JobStatus, textOf } from "./status.js";
 import { RecentSteps } from "./steps.js";
 import { useGroup, executorLink } from "./tasks.js";
 import { TimeSpent } from "./timeline.js";
@@ -82,7 +84,8 @@ function Conditions({ filters }) {
 
 function Explanation({ job, group }) {
   const answer = useData(pathOf("jobs", job.id, "explain"), { topics: [`job:${job.id}`], everyMs: 3000 });
-  return loaded(answer, ({ groups }) => {
+  return loaded(answer, (data) => {
+    const groups = data.groups.filter((each) => each.waiting); // what the job master waits for has a banner
     const one = groups.find((each) => each.group === group?.name) ?? groups[0];
     if (!one) return null;
     return html`<p><b>${one.group}:</b> ${shortReason(one.summary)}</p>
@@ -91,6 +94,7 @@ function Explanation({ job, group }) {
 }
 
 function Status({ of }) {
+  if (textOf(of.summary)) return html`<p>${of.summary.slice(0, 200)}</p>`;
   const pairs = Object.entries(of).filter(([, value]) => value !== "");
   const text = (value) => (typeof value === "string" ? value : JSON.stringify(value)).slice(0, 200);
   return html`<p class="pairs">
@@ -167,12 +171,15 @@ function TaskSummary({ job, query, specs }) {
   const hasMembers = isLongRunning(job);
   const isBatch = !hasMembers && job.type !== "pool";
   const showsError = job.error && (!counts.failed || counts.canceled > 0);
+  const error = showsError && html`<p class="lines">${capital(job.error.message)}</p>`;
   const why = job.waiting
     ? html`<${Explanation} job=${job} group=${group} />`
     : html`<${Note}>Unknown: only a leader knows it.<//>`;
   const waits = counts.waiting > 0 && html`<${Section} key="waits" title="Why tasks wait">${why}<//>`;
   return html`
-    ${showsError && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}
+    ${showsError && html`<div class="banner bad"><${Icon} name="bad" />${error}</div>`}
+    ${hasMembers && html`<${JobStatus} job=${job} />`}
+    ${job.type === "replicate" && html`<${Replication} job=${job} />`}
     <${Stats} job=${job} counts=${counts} />
     ${!job.started_at_ms && waits}
     ${job.follow_up && html`<${FollowUp} ...${job.follow_up} />`}
