@@ -26,15 +26,8 @@ from tests.hostile import probe; probe.install("step", 0.001)
 """
 #: these need other masters or a running job master, and read no job but its own
 NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
-NOT_SENT |= {
-    "FindMember",
-    "ReadMember",
-    "PostToMember",
-    "Authenticate",
-    "ShareToken",
-    "WriteSecretKey",
-    "ReadSecretKey",
-}
+NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
+NOT_SENT |= {"PostToMember"}
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
 NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs

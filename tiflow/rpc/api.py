@@ -232,7 +232,7 @@ class PostToMember(Request[MemberReply], frozen=True):
     repeatable = False
     id: Text
     path: Text  #: see `ReadMember`
-    body: Annotated[bytes, Meta(max_length=1 << 20)]  #: JSON
+    body: Annotated[bytes, Meta(max_length=1 << 20)] = b""  #: JSON
 
 
 class UpdateJob(Request[JobChange], frozen=True):

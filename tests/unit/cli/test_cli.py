@@ -114,7 +114,7 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
 @pytest.mark.parametrize(
     ("args", "code", "message"),
     [
-        ("frobnicate", 2, "No such command 'frobnicate'; see `tiflow --help`"),
+        ("xyzzy", 2, "No such command 'xyzzy'; see `tiflow --help`"),
         ("job get", 2, "Missing argument 'ID...'; see `tiflow job get --help`"),
         ("master --adr x", 2, "No such option"),
         ("master --addr x", 2, '--addr = "x": has no port; write HOST:PORT'),

@@ -11,7 +11,7 @@ from tiflow.errors import InvalidArgument
 @command(local=True)
 @click.argument("file", type=click.Path())
 def precheck(file: str) -> int:
-    """Check whether the databases of a job file are ready for replication.
+    """Check the databases of a job file before the start.
 
     This connects to the databases from this machine, and changes nothing. Set the variables that password-env names
     first. The job runs the same checks when it starts. The exit code is 1 if it would fail.

@@ -26,7 +26,7 @@ SHOWN_TABLES = 30
 @command(reads=True)
 @click.argument("job_id", metavar="ID", type=JOB)
 def status(job_id: str) -> None:
-    """Show the lag, the sources and the tables of a job, and what it waits for.
+    """Show lag, sources, tables, and what the job waits for.
 
     \b
     Example: tiflow replicate status shop --watch

@@ -86,7 +86,7 @@ function Tables({ job }) {
     ["Source", "w3 wide", (one) => textOf(one.source)],
     ["Target", "wrap wide", (one) => textOf(one.target)],
     ["Rows copied", "w3 number wide", (one) => count(one.rows_copied)],
-    ["State", "w4", (one) => html`<${Copied} table=${one} />`],
+    ["State", "w5", (one) => html`<${Copied} table=${one} />`],
   ];
   if (!rows.length) return null;
   return html`<${Section} title="Tables"><${ShortTable} label="Tables" columns=${columns} rows=${rows} /><//>`;
@@ -111,8 +111,8 @@ function CheckedTables({ job }) {
   const details = (one) => (textOf(one.skipped) ? `Not checked: ${one.skipped}` : textsOf(one.keys).join("\n"));
   const columns = [
     ["Table", "wrap", (one) => textOf(one.table)],
-    ["Different", "w2 number", (one) => count(one.different)],
-    ["Repaired", "w2 number wide", (one) => count(one.repaired)],
+    ["Different", "w2 number", (one) => (one.skipped ? "–" : count(one.different))],
+    ["Repaired", "w2 number wide", (one) => (one.skipped ? "–" : count(one.repaired))],
     ["Rows", "wrap", (one) => html`<p class="lines">${details(one)}</p>`],
   ];
   return rows.length > 0 && html`<${ShortTable} label="Differences" columns=${columns} rows=${rows} />`;
