@@ -35,8 +35,9 @@ def precheck(file: str) -> int:
         raise InvalidArgument(f"{file}: config: {error}") from None
     errors = sum(one.fatal for one in findings)
     if not print_data(findings, (one.item for one in findings)):
-        for one in sorted(findings, key=lambda one: not one.fatal):
-            echo(f"{'error' if one.fatal else 'warning'}: {one.where}: {one.problem} ({one.item})\n{one.remedy}")
+        for one in findings:
+            kind = "error" if one.fatal else "warning"
+            echo(f"{kind} [{one.item}] {one.where}: {one.problem}\n{one.remedy}".strip())
         counts = f"errors: {errors}, warnings: {len(findings) - errors}"
         echo(f"the job {'cannot' if errors else 'can'} start; {counts}")
     return int(errors > 0)

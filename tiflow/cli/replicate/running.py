@@ -14,7 +14,7 @@ from tiflow.cli.names import JOB
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.cli.replicate.records import Check, LastError, Skipped, Status, Table, Tables
-from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown
+from tiflow.errors import FailedPrecondition, NotFound, OutcomeUnknown, Unavailable
 from tiflow.spec.views import JobInfo
 
 T = TypeVar("T")
@@ -32,7 +32,11 @@ def status(job_id: str) -> None:
     Example: tiflow replicate status shop --watch
     """
     _running_job(job_id)
-    found = msgspec.structs.replace(_ask(job_id, "status", Status), tables=_ask(job_id, "tables", Tables).tables)
+    found = _ask(job_id, "status", Status)
+    try:
+        found = msgspec.structs.replace(found, tables=_ask(job_id, "tables", Tables).tables)
+    except (FailedPrecondition, Unavailable) as error:  # the list comes from the target, which may be down
+        echo(f"warning: the tables are unknown: {error}", err=True)
     if not print_data(found, [job_id]):
         _show_status(found)
 
