@@ -108,7 +108,7 @@ function LastError({ error }) {
 function CheckedTables({ job }) {
   const { data } = useData(pathOf("jobs", job.id, "master/check"), { everyMs: 3000 });
   const rows = objectsOf(data?.tables).filter((one) => one.different || one.skipped);
-  const details = (one) => (textOf(one.skipped) ? `Not checked: ${one.skipped}` : textsOf(one.keys).join("\n"));
+  const details = (one) => (textOf(one.skipped) ? `Not checked: ${one.skipped}` : textsOf(one.keys).join("; "));
   const columns = [
     ["Table", "wrap", (one) => textOf(one.table)],
     ["Different", "w2 number", (one) => (one.skipped ? "–" : count(one.different))],
