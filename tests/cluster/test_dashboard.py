@@ -67,7 +67,7 @@ def person(visit, http: Http) -> Iterator[Person]:
 
 def test_a_replication_is_watched_and_steered(person: Person, http: Http, cluster: Cluster):
     client = cluster.client()
-    job = client.run_job("replicate", {}, id="shop")
+    job = client.run_job("replicate", scripted.CONFIG, id="shop")
     status = scripted.STATE["status"] | {"check": scripted.CHECKED}
     state = scripted.STATE | {"status": status, "check": scripted.CHECKED}
     eventually(lambda: client.ask("shop", "set", post=state).status == 204, retry=(tiflow.TiflowError,))

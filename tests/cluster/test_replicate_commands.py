@@ -5,13 +5,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
+import tomlkit
 
 import tiflow
 from tests.cluster.harness import SLOWDOWN, Cluster, eventually
-from tests.cluster.work.scripted import AS_REPLICATE, CHECKED, STATE, STOPPED
+from tests.cluster.work.scripted import AS_REPLICATE, CHECKED, CONFIG, STATE, STOPPED
+from tiflow.cli.main import main
 from tiflow.errors import OutcomeUnknown, TiflowError
 
 
@@ -31,7 +34,7 @@ def posts(client: tiflow.Client, id: str) -> list[Any]:
 
 def start(cluster: Cluster, id: str) -> tiflow.Client:
     client = cluster.client()
-    client.run_job("replicate", {"a": [{"from": {"password": "hunter2"}}]}, id=id)
+    client.run_job("replicate", CONFIG, id=id)
     put(client, id, **STATE)
     eventually(lambda: client.get(id).members[0].status)
     return client
@@ -68,6 +71,17 @@ def test_commands_show_the_status_and_what_the_job_waits_for(cluster: Cluster):
         put(client, "shown", end="no\nway")
         assert waiting.communicate(timeout=30 * SLOWDOWN)[0].endswith("its job master failed: no\n  way\n")
     assert not client.explain("shown")
+
+
+def test_prechecks_report_all_servers_that_do_not_answer(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    (file := tmp_path / "job.toml").write_text(tomlkit.dumps({"type": "replicate", "config": CONFIG}))
+
+    assert main(["replicate", "precheck", str(file)]) == 1
+
+    out = capsys.readouterr().out
+    assert "error [connection] target" in out
+    assert "error [connection] source a" in out
+    assert out.endswith("the job cannot start; errors: 2, warnings: 0\n")
 
 
 def test_a_skip_is_never_repeated(cluster: Cluster):

@@ -8,6 +8,12 @@ from tiflow.framework import Final, JobMaster, Request, Response
 
 #: the settings of an executor that runs this in place of the real job type
 AS_REPLICATE = {"job-types": {"replicate": "tests.cluster.work.scripted:Scripted"}}
+#: clients check the config with the real job type
+CONFIG = {
+    "name": "shop",
+    "target-database": {"port": 1, "user": "u"},
+    "mysql-instances": [{"source-id": "a", "from": {"port": 2, "user": "u", "password": "hunter2"}}],
+}
 STOPPED = "Source a has stopped at a statement that it cannot follow:\nDROP TABLE t"
 TABLE = {"source": "a", "table": "shop.orders", "target": "copy.orders", "state": "copying"}
 STATE = {
