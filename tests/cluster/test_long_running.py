@@ -16,7 +16,7 @@ from tests.cluster.harness import REPOSITORY, SLOWDOWN, Cluster, eventually
 from tests.mysql import Server
 
 KILLS = int(os.environ.get("TIFLOW_KILLS", "10"))
-REPLICATE = REPOSITORY / "examples" / "replicate"
+MIRROR = REPOSITORY / "examples" / "mirror"
 
 NewCluster = Callable[..., Cluster]
 
@@ -117,20 +117,20 @@ def test_workers_are_spread_again_after_a_rolling_restart_and_after_a_drain(new_
 
 
 @pytest.mark.mysql
-def test_the_replicator_is_exact_through_kills_scaling_and_a_failure(new_cluster: NewCluster, own_server: Server):
+def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: NewCluster, own_server: Server):
     """Set TIFLOW_KILLS to a larger number for a soak test. A row that was copied twice would violate the primary key
     in each attempt, so the tables would never be equal."""
-    assert len((REPLICATE / "replicate.py").read_text().splitlines()) <= 70
+    assert len((MIRROR / "mirror.py").read_text().splitlines()) <= 70
     own_server.start()
     url, sql, rng = own_server.create_database("tiflow"), own_server.execute, Random(0)
-    for statement in (REPLICATE / "setup.sql").read_text().split(";")[:-1]:
+    for statement in (MIRROR / "setup.sql").read_text().split(";")[:-1]:
         sql(statement)
-    types = {"job-types": {"replicate": "replicate:Replicate"}}
+    types = {"job-types": {"mirror": "mirror:Mirror"}}
     cluster = new_cluster(masters=1, executors=2, slots=3, metadata_url=url, executor_config=types)
     server = url.rpartition("/")[0]
     config = {"source": f"{server}/shop", "target": f"{server}/shop_copy", "table": "orders"}
     retry = tiflow.RetryPolicy(backoff_s=0.1, backoff_max_s=0.1)
-    job = cluster.client().run_job("replicate", config, path=[REPLICATE], retry=retry)
+    job = cluster.client().run_job("mirror", config, path=[MIRROR], retry=retry)
 
     def change() -> None:
         sql(f"UPDATE shop.orders SET amount = amount + 1 WHERE id IN {tuple(rng.sample(range(100_000), 50))}")

@@ -128,13 +128,16 @@ class Catalog:
         if self.found:
             self._set_discovering(True)
 
-    def search_again(self, changed: tuple[Name, ...]) -> None:
-        """Forget what was found about tables that a statement changes. A name "" stands for all in the schema."""
-        for name in list(self.found):
-            if name in changed or (name[0], "") in changed:
-                del self.found[name]
-        if self.search_at_s is None:
+    def note_change(self, change: ddl.Change) -> None:
+        """Search again if a statement has changed a table that was found, or has left one that is not replicated."""
+        named = change.tables + change.new_names
+        stale = [name for name in self.found if name in named or (name[0], "") in named]
+        for name in stale:
+            del self.found[name]
+        unknown = [name for name in change.remaining if self.rules.wants(name) and name not in self.tables]
+        if stale or unknown:
             self.search_at_s = 0.0
+        if unknown:
             self._set_discovering(True)
 
     def add_found(self) -> None:

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import pymysql
 from pymysql.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
@@ -87,6 +87,18 @@ def too_large(table: Name, key: str) -> Blocked:
     )
 
 
+class _Connection(pymysql.Connection):  # type: ignore[type-arg]
+    """For TLS without verification, PyMySQL would read all public CAs for each connection, which takes 20 ms."""
+
+    _unverified: ClassVar[Any] = None
+
+    def _create_ssl_ctx(self, options: Any) -> Any:
+        if options:
+            return super()._create_ssl_ctx(options)  # type: ignore[misc]
+        _Connection._unverified = _Connection._unverified or super()._create_ssl_ctx(options)  # type: ignore[misc]
+        return _Connection._unverified
+
+
 def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
     """Open a connection with autocommit. Raises Blocked, and the errors of PyMySQL."""
     if server.password_env and server.password_env not in os.environ:
@@ -98,7 +110,7 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
         options |= {"ssl_verify_cert": True, "ssl_verify_identity": True}
     password = os.environ[server.password_env] if server.password_env else server.password
     try:
-        connection = pymysql.connect(
+        connection = _Connection(
             host=server.host,
             port=server.port,
             user=server.user,

@@ -48,6 +48,16 @@ class Change(Struct, frozen=True):
     flag: str = ""  #: OR REPLACE, IF NOT EXISTS or IGNORE
     like: Name | None = None  #: the model of CREATE TABLE … LIKE
 
+    @property
+    def remaining(self) -> set[Name]:
+        """The tables that it names and that exist after it."""
+        if self.event.endswith("database") or self.event == "drop table":
+            return set()
+        names = set() if self.new_names else set(self.tables)
+        for old, new in zip(self.tables, self.new_names, strict=False):
+            names = names - {old} | {new}
+        return names
+
 
 def parse(tokens: Sequence[Token], schema: str) -> Change:
     """Return the meaning of a statement whose default schema is `schema`."""

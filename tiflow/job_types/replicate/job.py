@@ -16,7 +16,7 @@ from tiflow.job_types.replicate.checking import begin_check
 from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
 from tiflow.job_types.replicate.members import Chunks, Follow
-from tiflow.job_types.replicate.prechecks import describe_findings, run_prechecks
+from tiflow.job_types.replicate.prechecks import Finding, run_prechecks
 from tiflow.job_types.replicate.problems import Problem
 from tiflow.job_types.replicate.state import State
 from tiflow.job_types.replicate.status import Overview, Summary, check_of, read_overview, shortened, tables_of
@@ -113,8 +113,7 @@ class Replicate(JobMaster):
                     if any(one.is_temporary for one in findings) and time.monotonic() < give_up_s:
                         await asyncio.sleep(POLL_S)
                         continue
-                    if any(one.fatal for one in findings):
-                        raise Final(describe_findings(findings))
+                    self._refuse(findings)
                     self._summary.warnings = [str(one) for one in findings]
                     await self.save(WARNINGS_KEY, self._summary.warnings)
                 await asyncio.to_thread(_create_state, settings, self.job_id, is_new)
@@ -122,12 +121,19 @@ class Replicate(JobMaster):
             except (Blocked, SqlError) as error:
                 is_temporary = isinstance(error, SqlError) and error.is_temporary
                 if is_new and not (is_temporary and time.monotonic() < give_up_s):
-                    findings = await asyncio.to_thread(run_prechecks, settings)
-                    raise Final(
-                        describe_findings(findings) if any(f.fatal for f in findings) else str(error)
-                    ) from None
+                    self._refuse(await asyncio.to_thread(run_prechecks, settings))
+                    raise Final(str(error)) from None
                 self._problem.note(error)
                 await asyncio.sleep(POLL_S)
+
+    def _refuse(self, findings: list[Finding]) -> None:
+        """Raise Final if one of the findings is fatal."""
+        if fatal := [f"- [{one.item}] {one}" for one in findings if one.fatal]:
+            for one in findings:
+                self.log.error("precheck_failed", item=one.item, finding=str(one), fatal=one.fatal)
+            # the error of a job is cut after 1,000 characters
+            head = f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists all:"
+            raise Final("\n".join([head, *fatal]))
 
     # ---- afterwards
 
@@ -163,7 +169,10 @@ class Replicate(JobMaster):
             self._followers_ran_s = now_s
         # Chunks wait for the followers, so they must not take their slots.
         are_followers_placed = self.workers.keys() >= followers.keys() and now_s < self._followers_ran_s + SLOT_WAIT_S
-        count = settings.pool_size if overview.phase != "following" and are_followers_placed else 0
+        # The first ones start while the tables are searched, which saves their start-up time.
+        is_first_copy = overview.phase == "copying" and not overview.tables
+        count = settings.pool_size if is_first_copy or overview.has_chunks else 0
+        count *= are_followers_placed
         return followers | {f"chunks-{number}": spec("chunks") for number in range(count)}
 
     async def _publish_forever(self) -> None:

@@ -97,6 +97,10 @@ class Follow(_ThreadWorker):
             }
             if isinstance(error, Blocked) and error.statement:
                 found["stopped_at"] = {"transaction": error.transaction, "statement": error.statement[:300]}
+            lag = "" if lag_s is None else f"; lag {lag_s:.1f} s"
+            found["summary"] = (
+                f"{'waiting' if error else 'following'} at {found['position'][:60] or 'the start'}{lag}"
+            )
             return found | self.status_of([follower.problem], follower.activity.if_slow() + follower.table_problems)
 
         await self.run_reporting(follower.run, status)
@@ -110,6 +114,6 @@ class Chunks(_ThreadWorker):
 
         def status() -> dict[str, Any]:
             self.count_up_to("replicate_copied_rows", worker.rows)
-            return {"rows_copied": worker.rows} | self.status_of(worker.problems(), [])
+            return {"summary": f"{worker.rows:,} rows copied"} | self.status_of(worker.problems(), [])
 
         await self.run_reporting(worker.run, status)

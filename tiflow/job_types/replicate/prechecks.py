@@ -17,7 +17,6 @@ from tiflow.job_types.replicate.rules import Rules
 from tiflow.job_types.replicate.table_checks import Flaw, TableChecks
 
 TIMEOUT_S = 60.0
-SHOWN_MAX = 20
 _OLDEST = {True: (10, 6), False: (8, 0, 14)}  #: by whether it is MariaDB; SKIP LOCKED, and names in the binary log
 _PERSIST = "and in the server's configuration file, so that it survives a restart"
 #: the value that each variable must have, if the server has it, and the name of its check
@@ -43,16 +42,6 @@ class Finding(Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.where}: {self.problem.rstrip('.')}. {self.remedy}".rstrip()
-
-
-def describe_findings(findings: Sequence[Finding]) -> str:
-    """Return the error of a job whose prechecks have failed."""
-    fatal = [one for one in findings if one.fatal]
-    lines = [f"{len(fatal)} precheck{'s' * (len(fatal) != 1)} failed; nothing was changed:"]
-    lines += [f"- [{one.item}] {one}" for one in fatal[:SHOWN_MAX]]
-    if len(fatal) > SHOWN_MAX:
-        lines.append(f"- and {len(fatal) - SHOWN_MAX} more; `tiflow replicate precheck FILE` shows all")
-    return "\n".join(lines)
 
 
 def run_prechecks(config: Config, sources: Sequence[Source] | None = None) -> list[Finding]:
@@ -122,7 +111,9 @@ def _binary_log(source: Source, database: Database) -> Iterator[Flaw]:
         yield Flaw("meta_position", f"gtid_mode = {found['gtid_mode']}", "Switch it on, or remove enable-gtid.")
     if lax := [f"{name} = {found[name]}" for name in _DURABLE if found[name] != "1"]:
         problem = f"with {' and '.join(lax)}, a power failure can take back changes that the target has"
-        yield Flaw("durability", problem, "Set 1, or run `tiflow replicate check --repair` after one.", fatal=False)
+        yield Flaw(
+            "durability", problem, "Set 1, or run `tiflow replicate check ID --repair` after one.", fatal=False
+        )
 
 
 def _reading_binary_log(source: Source, rules: Rules, database: Database) -> Iterator[Flaw]:

@@ -90,11 +90,7 @@ class SchemaChanges:
                 raise _blocked(statement, change, tables[0], error) from None
             self._record(plan, id_, statement.sql)
         self._catalog.reload()
-        named = tuple(name for name in change.tables + change.new_names if name not in self._catalog.tables)
-        if named and not (change.event == "drop table" and self._catalog.is_complete):
-            self._catalog.search_again(named)
-        elif self._catalog.found:
-            self._catalog.search_again(change.tables + change.new_names)
+        self._catalog.note_change(change)
         return plan.sql
 
     def _folded(self, change: ddl.Change) -> ddl.Change:

@@ -24,6 +24,7 @@ class Overview(Struct, frozen=True):
     tables: dict[str, int] = {}  #: their number, by source
     copied: int = 0  #: rows
     to_copy: int = 0  #: estimated, including those that are copied
+    has_chunks: bool = False
     has_unchecked: bool = False  #: whether a table was copied since the last check
     check_number: int = 0  #: 0: there was none
     is_checking: bool = False
@@ -70,6 +71,7 @@ def read_overview(state: State) -> Overview:
         tables={row[0]: row[1] for row in sources},
         copied=sum(int(row[2]) for row in sources),
         to_copy=sum(int(row[3]) for row in sources),
+        has_chunks=bool(copying or checking),
         has_unchecked=bool(state.tables("unchecked")),
         check_number=number,
         is_checking=bool(checking),
@@ -140,7 +142,7 @@ class Summary:
             "rows_per_s": round(sum(one["rows_per_s"] for one in sources.values()), 1),
             "copy_rows_per_s": 0.0,
             "sources": sources,
-            "warnings": self.warnings + overview.awaited,
+            "warnings": [*self.warnings, *overview.awaited],
         }
         speed = f"{status['rows_per_s']:,.0f} changes/s"
         if overview.phase in self._rates:
@@ -165,7 +167,8 @@ class Summary:
             )
         status |= self._errors(workers, problem)
         count = sum(overview.tables.values())
-        parts = [f"{overview.phase} {count:,} table{'s' * (count != 1)}", speed]
+        verb = "" if "progress" in status else "waiting with " if "waiting" in status else "following "
+        parts = [f"{verb}{count:,} table{'s' * (count != 1)}", speed]
         if status["lag_s"] is not None:
             parts.append(f"lag {status['lag_s']:.1f} s")
         return {"summary": "starting" if overview.phase == "prechecks" else "; ".join(parts)} | status

@@ -1,5 +1,6 @@
 """Asks a server to send its binary log."""
 
+import logging
 import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -21,6 +22,9 @@ READ_TIMEOUT_S = 5
 CANNOT_READ_LOG = 1236
 #: The library takes an empty GTID set of MySQL to mean the end of the log. No server has this UUID.
 _NO_GTIDS = "00000000-0000-0000-0000-000000000000:1"
+
+# It warns of settings that the prechecks explain better.
+logging.getLogger("pymysqlreplication").addHandler(logging.NullHandler())
 
 
 class Source(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Replicates a table: copies it in chunks, then follows its changes forever. README.md shows how to run it."""
+"""Mirrors a table: copies it in chunks, then follows its changes forever. README.md shows how to run it."""
 
 from functools import cached_property
 
@@ -10,7 +10,7 @@ CHUNK_ROWS = 500
 CHANGES = sa.table("changes", sa.column("seq"), sa.column("id"))  # filled by the triggers in setup.sql
 
 
-class Replicate(Partitioned):
+class Mirror(Partitioned):
     updatable = ("source", "target")  # for a new password or address of the same database
     poll_s = 0.2
     step_timeout_s = 20
@@ -19,7 +19,7 @@ class Replicate(Partitioned):
     def check(cls, config):
         for key in ("source", "target", "table"):
             if not isinstance(config.get(key), str):
-                raise ValueError(f"{key}: is missing; see replicate.toml")
+                raise ValueError(f"{key}: is missing; see mirror.toml")
 
     def target_url(self):
         return self.config["target"]
