@@ -74,7 +74,9 @@ def check_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     repairs = bool(differences and state.value("SELECT check_repairs FROM job"))
     if repairs:
         comparison.repair(list(differences))
-    examples = json.decode(state.value("SELECT examples FROM checks WHERE table_id = %s FOR UPDATE", chunk.table_id))
+    examples = json.decode(
+        state.value("SELECT examples FROM checks WHERE table_id = %s FOR UPDATE", chunk.table_id) or "[]"
+    )
     examples += [f"{show_key(shard.identity, key)}: {kind}" for key, kind in list(differences.items())[:EXAMPLES]]
     state.run(
         "UPDATE checks SET rows_checked = rows_checked + %s, different = different + %s, repaired = repaired + %s, "

@@ -87,7 +87,7 @@ def too_large(table: Name, key: str) -> Blocked:
     )
 
 
-class _Connection(pymysql.Connection):  # type: ignore[type-arg]
+class _Connection(pymysql.Connection):
     """For TLS without verification, PyMySQL would read all public CAs for each connection, which takes 20 ms."""
 
     _unverified: ClassVar[Any] = None

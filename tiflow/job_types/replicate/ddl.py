@@ -9,7 +9,7 @@ from tiflow.job_types.replicate.binlog.events import Name
 from tiflow.job_types.replicate.columns import quote_name
 from tiflow.job_types.replicate.database import quote_table
 from tiflow.job_types.replicate.rules import Destination
-from tiflow.job_types.replicate.sql import Reader, Token, closing, name_token, render, split
+from tiflow.job_types.replicate.sql import Reader, Token, closing, render, split
 
 CONSTANT_TYPE = "VARCHAR(64) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL"
 
@@ -267,7 +267,7 @@ class Translator(Struct, frozen=True):
 def _renamed(token: Token, destination: Destination) -> Token:
     if (name := destination.column(token.name)) is None:
         raise NotFollowed(f"it needs the column {token.name}, which is in ignore-columns")
-    return token if name == token.name else name_token(name)
+    return token if name == token.name else Token(quote_name(name), "", name, token.spaced)
 
 
 def _column_places(clause: Sequence[Token]) -> list[int]:

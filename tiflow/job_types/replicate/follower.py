@@ -47,13 +47,12 @@ class Follower:
         self.activity = Activity()
 
     def run(self) -> None:
-        """Follow the source until `stopping` is set, or until the tables are known if only a copy is wanted."""
+        """Follow the source until `stopping` is set. If only a copy is wanted, just find its tables."""
         threading.Thread(target=self._sample, daemon=True).start()
         while not self.stopping.is_set():
             try:
                 with ExitStack() as resources:
                     self._run_session(resources)
-                return
             except Again:
                 pass
             except (Blocked, SqlError) as error:
@@ -73,6 +72,7 @@ class Follower:
         if catalog.problems:
             raise catalog.problems[0]
         self.problem.clear()
+        self.stopping.wait()
 
     def connect(self, timeout_s: float) -> Database:
         return Database(self.source.server, f"the source {self.source.source_id}", timeout_s=timeout_s)

@@ -6,8 +6,6 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from tiflow.job_types.replicate.columns import quote_name
-
 
 class Token(Struct, frozen=True):
     text: str  #: as it was written
@@ -46,10 +44,6 @@ def render(tokens: Iterable[Token]) -> str:
     return "".join(
         " " * bool(new.spaced or (old.word.isalpha() and new.name)) + new.text for old, new in pairs
     ).strip()
-
-
-def name_token(name: str) -> Token:
-    return Token(quote_name(name), "", name)
 
 
 def closing(tokens: Sequence[Token], start: int) -> int:
