@@ -116,10 +116,11 @@ chaos-replicate: dev-setup  ## Replicate 10,000,000 rows under load while proces
 	$(PY) -m tests.replicate.chaos $(CHAOS_ARGS)
 
 .PHONY: mysql_test
-mysql_test: dev-setup  ## Test the metadata database with a real MySQL 9 (as root on Debian: downloads it)
+mysql_test: dev-setup  ## Test the metadata database and replicate with a real MySQL 9 (as root on Debian: downloads it)
 	scripts/mysql-server.sh
 	CI=true TIFLOW_TEST_MYSQL=$(CURDIR)/.tools/mysql $(PY) -m pytest tests/meta tests/cluster/test_outage.py \
-	    tests/cluster/test_disaster.py tests/cluster/test_retention.py tests/cluster/test_checkpoints.py $(PYTEST_ARGS)
+	    tests/cluster/test_disaster.py tests/cluster/test_retention.py tests/cluster/test_checkpoints.py \
+	    tests/replicate tests/cluster/test_replicate.py $(PYTEST_ARGS)
 
 .PHONY: sandbox_test
 sandbox_test: dev-setup  ## Test the sandbox on the kernels of Debian 12 and 13, in qemu (root); SANDBOX_ARGS=--help

@@ -57,6 +57,8 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
         job.wait_caught_up(WITHIN_S)
         job.wait("equal databases", lambda: assert_equal(job), WITHIN_S)
         assert check_problems(job.check(WITHIN_S)) == []
+        assert "shop.big" in cluster.cli("replicate", "status", job.handle.id).stdout
+        assert "0 different" in cluster.cli("replicate", "check", job.handle.id).stdout
 
         target.execute("UPDATE shop.big SET pad = UPPER(pad) LIMIT 1")
         assert [text.partition(":")[0] for text in differences(servers)] == ["shop.big"], "the comparison can fail"

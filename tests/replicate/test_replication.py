@@ -189,10 +189,10 @@ def test_other_statements_stop_the_follower_until_they_are_skipped(job: Replicat
     job.start()
     job.wait()
     job.source.run("""
-        INSERT INTO t VALUES (1);
-        SET binlog_format = STATEMENT; INSERT INTO t VALUES (2); SET binlog_format = ROW;
+        INSERT INTO t VALUES (1); CREATE VIEW v AS SELECT * FROM t;
+        SET binlog_format = STATEMENT; INSERT INTO v VALUES (2); SET binlog_format = ROW;
         INSERT INTO t VALUES (3)""")
-    assert "INSERT INTO t VALUES (2)\nIt cannot be followed" in str(job.blocked())
+    assert "INSERT INTO v VALUES (2)\nIt cannot be followed" in str(job.blocked())
     assert job.target.query("SELECT * FROM d.t") == ((1,),)
     job.skip()
     assert job.rows("d.t") == [(1,), (3,)]
@@ -219,15 +219,16 @@ def test_a_rejected_row_is_named_and_no_change_is_lost_or_repeated_after_the_rem
     job.assert_equal()
 
 
-def test_with_one_lane_a_transaction_of_any_size_is_atomic(job: Replication, monkeypatch):
+def test_a_transaction_that_is_larger_than_a_batch_is_atomic(job: Replication, monkeypatch):
     monkeypatch.setattr(follower, "BATCH_CHARS", 2_000)
-    job.configure(worker_count=1)
     job.source.run("CREATE TABLE t (id INT PRIMARY KEY)")
     job.start()
     wait_until_strict(job)
     seen: list[Any] = []
 
     def look_and_crash() -> None:
+        (open_,) = job.target.query("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_rows_modified")
+        assert open_ == (1,), "several lanes with open transactions can wait for each other unnoticed"
         seen.append(job.target.query("SELECT COUNT(*) FROM d.t")[0][0])
         crash()
 
@@ -266,7 +267,7 @@ def test_a_check_finds_and_repairs_each_kind_of_difference(job: Replication):
     keys = ["id = 1: different", "id = 50: different", "id = 60: missing", "id = 500: extra"]
     found = job.check()
     assert (found["rows"], found["different"], found["repaired"], found["tables"][0]["keys"]) == (100, 4, 0, keys)
-    assert job.check(repair=True)["repaired"] >= 3
+    assert job.check(repair=True)["repaired"] >= 2
     job.assert_equal()
 
 
@@ -322,6 +323,30 @@ def test_shards_are_merged_and_may_change_their_schemas_one_after_the_other(job:
     assert (job.check()["rows"], job.check()["different"]) == (61, 0)
     job.source.run("TRUNCATE d1.t_1")
     assert "rows of other shards" in str(job.blocked())
+
+
+def test_rows_of_a_shard_that_lacks_a_column_get_the_default_with_which_it_is_added(job: Replication):
+    two_sources(job)
+    job.start()
+    job.wait()
+    for number, table in enumerate(SHARDS):  # as Django adds a field
+        job.source.run(
+            f"ALTER TABLE {table} ADD new INT NOT NULL DEFAULT 5; ALTER TABLE {table} ALTER new DROP DEFAULT"
+        )
+        job.wait()
+        job.source.run(f"INSERT IGNORE INTO {SHARDS[-1]} (id, old) SELECT {number}, 0 FROM DUAL WHERE {number} < 2")
+    assert job.rows("d.t") == [(0, 0, 5), (1, 0, 5)]
+
+
+def test_a_repair_that_displaces_the_row_of_another_shard_does_not_count(job: Replication):
+    two_sources(job)
+    job.configure(safe_mode=True)
+    job.source.run("".join(f"ALTER TABLE {table} ADD UNIQUE (old);" for table in SHARDS))
+    job.start()
+    job.wait()
+    job.source.run("INSERT INTO d1.t_1 VALUES (1, 7); INSERT INTO d2.t_1 VALUES (2, 7)")
+    found = job.check(repair=True)
+    assert (found["different"], found["repaired"]) == (1, 0)
 
 
 def test_shards_with_the_same_key_stop_the_copy(job: Replication):
@@ -476,3 +501,67 @@ def test_a_new_connection_ends_the_transaction_of_the_one_that_had_its_role(job:
         assert new.value("SELECT owner FROM tiflow_test.job FOR UPDATE NOWAIT") == "job"
         with pytest.raises(SqlError):
             old.run("COMMIT")
+
+
+def test_a_table_without_a_key_is_copied_after_the_remedy(job: Replication):
+    job.start()
+    job.wait()
+    job.source.run("CREATE TABLE t (id INT); INSERT INTO t VALUES (1)")
+    assert "Drop the table in the target" in str(job.blocked())
+    job.target.run("DROP TABLE d.t")
+    eventually(lambda: "Add one in the source" in str(job.blocked()))
+    job.source.run("ALTER TABLE t ADD PRIMARY KEY (id)")
+    job.assert_equal()
+
+
+def test_new_tables_get_the_collation_of_their_schema_in_the_source(job: Replication):
+    job.source.run("ALTER DATABASE d COLLATE utf8mb4_bin")
+    job.target.run("CREATE DATABASE d CHARSET latin1")
+    job.start()
+    job.wait()
+    job.source.run("CREATE TABLE t (k VARCHAR(9) PRIMARY KEY); INSERT INTO t VALUES ('a'), ('A')")
+    assert job.rows("d.t") == [("A",), ("a",)]
+
+
+def test_a_new_column_with_random_values_is_followed_only_in_an_empty_table(job: Replication):
+    job.source.run("CREATE TABLE t (id INT PRIMARY KEY); CREATE TABLE u LIKE t; INSERT INTO t VALUES (1)")
+    job.start()
+    job.wait()
+    job.source.run("ALTER TABLE u ADD n SERIAL; ALTER TABLE t ADD n SERIAL")
+    assert job.blocked().table == ("d", "t")
+
+
+def test_a_repair_keeps_the_rows_of_a_statement_that_a_filter_has_skipped(job: Replication):
+    job.configure(filters={"keep": {"schema-pattern": "d", "sql-pattern": ["DROP PARTITION"], "action": "Ignore"}})
+    job.source.run("""
+        CREATE TABLE t (id INT PRIMARY KEY)
+            PARTITION BY RANGE (id) (PARTITION a VALUES LESS THAN (5), PARTITION b VALUES LESS THAN (9));
+        INSERT INTO t VALUES (1), (6)""")
+    job.start()
+    job.wait()
+    job.source.run("ALTER TABLE t DROP PARTITION a")
+    assert job.check(repair=True)["different"] == 0
+    assert job.rows("d.t") == [(1,), (6,)]
+
+
+@pytest.mark.skipif(bool(MYSQL_ROOT), reason="only MariaDB has these")
+def test_uuids_and_bytes_that_are_not_utf_8_arrive_unchanged(job: Replication):
+    job.source.run("""
+        CREATE TABLE t (id UUID PRIMARY KEY, ip INET6); INSERT INTO t VALUES (UUID(), '::1'), (UUID(), NULL);
+        CREATE TABLE u (id INT PRIMARY KEY, b BINARY(2) DEFAULT X'FFFE', v VARCHAR(9));
+        INSERT INTO u (id, v) VALUES (1, X'EDA080')""")
+    job.target.run("CREATE DATABASE d; CREATE TABLE d.t (id CHAR(36) PRIMARY KEY, ip VARCHAR(45))")
+    job.start()
+    wait_until_strict(job)
+    job.source.run("UPDATE t SET ip = '::ffff:1.2.3.4' WHERE ip IS NULL; ALTER TABLE u ADD w INT")
+    assert job.rows("d.t") == sorted(job.source.query("SELECT * FROM t"))
+    assert job.rows("d.u", "HEX(b), HEX(v)") == [("FFFE", "EDA080")]
+
+
+@pytest.mark.skipif(not MYSQL_ROOT, reason="only MySQL has gtid_purged")
+def test_transactions_that_are_in_no_binary_log_stop_the_follower(job: Replication, monkeypatch):
+    monkeypatch.setattr(follower, "EXPECT_S", 0.2)
+    job.start()
+    job.wait()
+    job.source.run("SET GLOBAL gtid_purged = '+aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa:1-5'")
+    assert "start over" in str(job.blocked())

@@ -15,8 +15,8 @@ LINE_EVERY_S_MAX = 60.0  #: the pause between lines grows to this, because the j
 FORGET_S = 60.0  #: a message that was gone for this long is new again; a retry hides one only briefly
 
 
-def follow_members(updates: Iterable[JobInfo]) -> JobInfo:
-    """Show updates from `Client.get` until they end. Return the last one."""
+def follow_members(updates: Iterable[JobInfo], *, retries: bool = True) -> JobInfo:
+    """Show updates from `Client.get` until they end. Return the last one. `retries`: show errors of members."""
     began_s = due_from_s = time.monotonic()
     seen_s: dict[str, float] = {}
     info = None
@@ -26,7 +26,7 @@ def follow_members(updates: Iterable[JobInfo]) -> JobInfo:
             if info.ended:
                 continue
             now_s, status = time.monotonic(), JobStatus.of(info)
-            messages = [*_retries(info), *(f"waiting: {text}" for text in status.waiting)]
+            messages = [*(_retries(info) if retries else ()), *(f"waiting: {text}" for text in status.waiting)]
             pause_s = min(LINE_EVERY_S_MAX, max(LINE_EVERY_S, (now_s - began_s) / 10))
             if is_due := now_s - due_from_s >= pause_s:
                 due_from_s = now_s

@@ -120,6 +120,12 @@ def translate(sql: str) -> list[Any]:
         ("ALTER TABLE t ADD KEY (`key`(3), a), DROP secret, ADD KEY (secret)", ["ADD KEY (`k`(3), a)"]),
         ("/* app */ ALTER /*!80000 TABLE */ d.t ADD a CHAR(1) DEFAULT ',' -- , b", ["ADD a CHAR(1) DEFAULT ','"]),
         ("CREATE UNIQUE INDEX i ON t (a) LOCK = NONE", ["ADD UNIQUE INDEX i (a, `shard`)"]),
+        ("ALTER TABLE t ENGINE Aria TRANSACTIONAL = 1 ROW_FORMAT = PAGE", ["ENGINE = InnoDB"]),
+        ("ALTER TABLE t WAIT 3 ADD CHECK (engine = 'v8')", ["ADD CHECK (engine = 'v8')"]),
+        (
+            "ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p (b)",
+            ["ADD FOREIGN KEY (a, `shard`) REFERENCES `x`.`t` (b, `shard`)"],
+        ),
         ("SET STATEMENT lock_wait_timeout = 1 FOR ALTER TABLE t ENGINE = MyISAM", ["ENGINE = InnoDB"]),
     ],
 )
@@ -132,7 +138,7 @@ def test_only_the_names_of_columns_are_translated(sql: str, clauses: list[str]):
     [
         "ALTER TABLE t EXCHANGE PARTITION p WITH TABLE u",
         "ALTER IGNORE TABLE t ADD UNIQUE (a)",
-        "ALTER TABLE t ADD a CHAR(36) DEFAULT (uuid())",
+        "ALTER TABLE t NOWAIT IMPORT TABLESPACE",
         "ALTER TABLE t RENAME COLUMN secret TO public",
     ],
 )

@@ -77,10 +77,12 @@ def check(job_id: str, repair: bool, no_wait: bool) -> int:
         for _ in updates():
             pass
     else:
-        follow_members(updates())
+        follow_members(updates(), retries=False)
     if not print_data(found, (one.table for one in found.tables if one.different > one.repaired)):
         _show_check(found)
-    if (is_different := found.different > found.repaired) and not found.repair:
+    if (is_different := found.different > found.repaired) and found.repair:
+        note("rows have displaced others from a unique index; check again. If that remains, two rows conflict")
+    elif is_different:
         note(f"`tiflow replicate check {job_id} --repair` repairs them")
     return int(is_different)
 

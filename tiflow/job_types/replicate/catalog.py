@@ -27,6 +27,7 @@ from tiflow.job_types.replicate.tables import (
 )
 
 RETRY_S = 3.0  #: between two attempts to add a table
+_COLLATION = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
 
 
 class Found(Struct, frozen=True):
@@ -34,6 +35,7 @@ class Found(Struct, frozen=True):
 
     create: str  #: its SHOW CREATE TABLE
     columns: list[str]
+    has_key: bool
     rows: int  #: estimated
 
 
@@ -55,6 +57,23 @@ class Catalog:
         for table in state.tables("source = %s", rules.source_id):  # the rules may have been updated
             if not rules.wants(table.name) or rules.destination(table.name).table != table.target:
                 state.remove_table(table)
+        self.reload()
+
+    def forget_dropped(self) -> None:
+        """Let the search find the tables that a user has dropped in the target, so that they are copied again."""
+        query = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = %s"
+        schemas = {table.target[0] for table in self.tables.values()}
+        listed = {name for schema in schemas for name in self.state.rows(query, schema)}
+        for table in self.tables.values():
+            if table.target in listed or len(self.state.shards(table.target)) > 1:
+                continue
+            try:
+                has_rows(self.state, table.target)
+            except SqlError as error:  # it may only lack a privilege
+                if error.code not in NO_SUCH_TABLE:
+                    raise
+                self._set_discovering(True)
+                self.state.remove_table(table)
         self.reload()
 
     def reload(self) -> None:
@@ -94,11 +113,14 @@ class Catalog:
             schemas = set() if self._logs_cascades else {one.target[0] for one in self.tables.values()}
             found = read_foreign_keys(self.state, schemas)
             self._foreign_keys = found if any(one.cascades for one in found) else []
+        definition = read_definition(self.source, name)
+        types = {key: column.type for key, column in definition.columns.items()} if definition else {}
         return Shape(
             table.id,
             mapping,
             rows.columns,
             self._foreign_keys,
+            types=types,
             overwrite=self.config.safe_mode or bool(table.overwrite),
             is_partial=self.rules.skips(name, "insert")
             or any(e.insert_value_expr for e in self.rules.expressions(name)),
@@ -123,8 +145,8 @@ class Catalog:
                 if error.code not in NO_SUCH_TABLE:
                     raise
                 continue  # the binary log will show what has happened to it
-            definition = read_definition(self.source, name)
-            self.found[name] = Found(create, list(definition.columns) if definition else [], rows)
+            if (definition := read_definition(self.source, name)) is not None:
+                self.found[name] = Found(create, list(definition.columns), bool(definition.row_keys()), rows)
         if self.found:
             self._set_discovering(True)
 
@@ -160,6 +182,12 @@ class Catalog:
         if self._is_incremental:
             self.table(name)
             return
+        if not found.has_key:
+            raise Blocked(
+                f"{show_table(name)} is not copied, because it has no primary key, and no unique index of columns "
+                "that are NOT NULL. Add one in the source, or put the table into ignore-tables.",
+                table=name,
+            )
         if self.needs_creating(name):
             try:
                 self.create_schema(name[0], destination.table[0])
@@ -195,16 +223,25 @@ class Catalog:
 
     def create_schema(self, source_schema: str, target_schema: str) -> None:
         """Create a schema in the target unless it exists, with the default collation of one of the source."""
-        query = "SELECT DEFAULT_COLLATION_NAME FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = %s"
-        if self.state.value(query, target_schema) is None:
-            collation = self.source.value(query, source_schema)
+        if self.state.value(_COLLATION, target_schema) is None:
             create = f"CREATE DATABASE IF NOT EXISTS {quote_name(target_schema)}"
             with suppress(SqlError):  # its tables name their collations anyway
-                self.state.run(f"{create} COLLATE {self.collations.get(collation, collation)}")
+                self.state.run(f"{create} COLLATE {self.inherited_collation(source_schema, target_schema)}")
             self.state.run(create)
 
+    def inherited_collation(self, source_schema: str, target_schema: str) -> str:
+        """Return the collation that new tables get in the source; "": they get the same in the target."""
+        collation = self.source.value(_COLLATION, source_schema) or ""
+        collation = self.collations.get(collation, collation)
+        return "" if collation == self.state.value(_COLLATION, target_schema) else collation
+
     def translator(self, name: Name) -> ddl.Translator:
-        return ddl.Translator(name, self.rules.destination, self.collations)
+        return ddl.Translator(
+            name,
+            self.rules.destination,
+            self.collations,
+            lambda parent: self._logs_cascades or self.rules.wants(parent),
+        )
 
     def _set_discovering(self, value: bool) -> None:
         self.state.run("UPDATE sources SET discovering = %s WHERE source = %s", value, self.rules.source_id)

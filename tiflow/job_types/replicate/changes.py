@@ -5,11 +5,15 @@ that remain. So values of a unique index may change places within a batch.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from operator import itemgetter
+from socket import AF_INET, AF_INET6, inet_ntop
 from typing import Literal, TypeAlias
+from uuid import UUID
 from zlib import crc32
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.job_types.replicate.binlog.events import Row, Rows
 from tiflow.job_types.replicate.columns import quote_name
@@ -19,6 +23,12 @@ from tiflow.job_types.replicate.tables import KEYS_PER_STATEMENT, ForeignKey, Ma
 
 #: types of which two values are the same key only if they have the same literal, unlike 'a' and 'A'
 _EXACT_TYPES = frozenset({"tinyint", "smallint", "mediumint", "int", "bigint", "binary", "varbinary", "uuid"})
+#: types of MariaDB that its binary log has as BINARY
+_AS_TEXT: dict[str, Callable[[bytes], object]] = {
+    "uuid": lambda data: UUID(bytes=data),
+    "inet4": partial(inet_ntop, AF_INET),
+    "inet6": partial(inet_ntop, AF_INET6),
+}
 
 Verb: TypeAlias = Literal["delete", "insert", "replace", "upsert", "update"]
 
@@ -31,6 +41,7 @@ class Shape:
         mapping: Made from `columns`.
         columns: The names of the values in each row.
         foreign_keys: Those of the target if it has to repeat cascades, which are not in the binary log; else none.
+        types: The types of the columns in the source, as far as they are known, by name in lower case.
         overwrite: Whether an insert replaces a row that exists. Otherwise that is an error.
         is_partial: Whether inserts may have been skipped, so that an update must not create its row.
     """
@@ -42,6 +53,7 @@ class Shape:
         columns: Sequence[str],
         foreign_keys: Sequence[ForeignKey] = (),
         *,
+        types: dict[str, str] | None = None,
         overwrite: bool = False,
         is_partial: bool = False,
     ) -> None:
@@ -51,6 +63,13 @@ class Shape:
         index_of = {name.lower(): index for index, name in enumerate(columns)}
         places = {name: index_of[origin] for name, origin in mapping.origins.items()}
         places |= {name: len(columns) + index for index, name in enumerate(extras)}
+
+        #: by index: converts a value that the binary log has as bytes, but the target as text
+        self._as_text = {
+            places[name]: _AS_TEXT[kind]
+            for name, origin in mapping.origins.items()
+            if (kind := (types or {}).get(origin, "")) in _AS_TEXT and target.columns[name].charset
+        }
 
         def picker(names: Iterable[str]) -> Callable[[Row], Row]:
             return _picker([places[name] for name in names], len(columns), tuple(extras.values()))
@@ -74,6 +93,19 @@ class Shape:
             or any(target.columns[name].type not in _EXACT_TYPES for name in mapping.key if name in mapping.origins)
         ):  # rows with different keys may conflict
             self.division = crc32(show_table(target.name).encode())
+
+    def converted(self, rows: Rows) -> Rows:
+        """Return changes with the values that the copy gives the same rows."""
+
+        def convert(row: Row | None) -> Row | None:
+            return row and tuple(
+                f"'{as_text(bytes.fromhex(value[2:-1]))}'"
+                if (as_text := self._as_text.get(at)) and value[0] == "X"
+                else value
+                for at, value in enumerate(row)
+            )
+
+        return replace(rows, changes=[(convert(a), convert(b)) for a, b in rows.changes]) if self._as_text else rows
 
 
 def _picker(indexes: Sequence[int], width: int, extras: Row) -> Callable[[Row], Row]:
@@ -176,11 +208,14 @@ def plan(batch: Iterable[tuple[Shape, Rows]], divisions: dict[int, Division], co
         division = divisions[shape.table_id]
         key_of = shape.key_of
         for before, after in rows.changes:
-            if before and shape.referenced and rows.checks_foreign_keys:
-                before = _cascade(_lane_of(before, division, lanes), shape, before, after)
-            if before and after and shape.is_partial:
-                assigned = dict(zip(shape.mapping.written, shape.values_of(after), strict=False))
-                _lane_of(before, division, lanes).append(Step(shape, "update", [before], assigned))
+            if before and shape.referenced and rows.checks_foreign_keys and _cascades(shape, before, after):
+                lane = _lane_of(before, division, lanes)
+                if shape.overwrite:  # its children may have been copied before it
+                    lane.append(Step(shape, "replace", [before]))
+                delete = Step(shape, "delete", [before], cascades=True)
+                lane.append(_update(shape, before, after, cascades=True) if after else delete)
+            elif before and after and shape.is_partial:
+                _lane_of(before, division, lanes).append(_update(shape, before, after))
             elif before and after and (key := key_of(before)) == key_of(after):
                 _lane_of(before, division, lanes).add(shape, key, before, after)
             else:
@@ -197,15 +232,11 @@ def _lane_of(row: Row, division: Division, lanes: list[_Lane]) -> _Lane:
     return lanes[crc32(",".join([row[index] for index in division]).encode()) % len(lanes)]
 
 
-def _cascade(lane: _Lane, shape: Shape, before: Row, after: Row | None) -> Row | None:
-    """Add the steps with which the foreign keys of the target change the children of a row. Return the row then."""
-    changed = {name: at for name, at in shape.referenced.items() if after is None or before[at] != after[at]}
-    if not changed:
-        return before
-    if shape.overwrite:  # its children may have been copied before it
-        lane.append(Step(shape, "replace", [before]))
-    if after is None:
-        lane.append(Step(shape, "delete", [before], cascades=True))
-        return None
-    lane.append(Step(shape, "update", [before], {name: after[at] for name, at in changed.items()}, cascades=True))
-    return tuple(after[at] if at in changed.values() else value for at, value in enumerate(before))
+def _cascades(shape: Shape, before: Row, after: Row | None) -> bool:
+    """Whether a change may affect the children of its row."""
+    return any(after is None or before[at] != after[at] for at in shape.referenced.values())
+
+
+def _update(shape: Shape, before: Row, after: Row, *, cascades: bool = False) -> Step:
+    assigned = dict(zip(shape.mapping.written, shape.values_of(after), strict=False))
+    return Step(shape, "update", [before], assigned, cascades)

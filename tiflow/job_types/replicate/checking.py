@@ -71,9 +71,8 @@ def check_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     """Check a chunk in the open transaction, and return its number of rows. Raises Again, Blocked and TooLarge."""
     comparison, state = _Comparison(servers, shard), servers.state
     rows, differences = comparison.compare(chunk)
-    repairs = bool(differences and state.value("SELECT check_repairs FROM job"))
-    if repairs:
-        comparison.repair(list(differences))
+    repairs = differences and state.value("SELECT check_repairs FROM job")
+    repaired = comparison.repair(differences) if repairs else 0
     examples = json.decode(
         state.value("SELECT examples FROM checks WHERE table_id = %s FOR UPDATE", chunk.table_id) or "[]"
     )
@@ -81,7 +80,7 @@ def check_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     state.run(
         "UPDATE checks SET rows_checked = rows_checked + %s, different = different + %s, repaired = repaired + %s, "
         "examples = %s WHERE table_id = %s",
-        *(rows, len(differences), len(differences) * repairs, as_json(examples[:EXAMPLES]), chunk.table_id),
+        *(rows, len(differences), repaired, as_json(examples[:EXAMPLES]), chunk.table_id),
     )
     return rows
 
@@ -98,14 +97,14 @@ class _Comparison:
             if all(name in one.columns for one in self._shards)
             and (name in first.mapping.written or name in self._key)
         }
-        self._keeps_rows = any(servers.rules[one.table.source].keeps_rows(one.name) for one in self._shards)
+        self._keeps_rows = any(one.table.keeps_rows for one in self._shards)
 
     def compare(self, chunk: Chunk) -> tuple[int, dict[Row, str]]:
         """Return the number of rows in the sources, and the keys that differ with the kind of difference."""
         sides = [*self._shards, self._target]
         conditions = {side: [side.between(self._first.key, chunk.bounds)] for side in sides}
         sums = [shard.checksum(self._model, conditions[shard][0]) for shard in self._shards]
-        self._servers.wait_for_followers(self._shards)
+        self._servers.wait_for_followers(one.table for one in self._shards)
         in_target = self._target.checksum(self._model, conditions[self._target][0])
         rows = sum(count for count, _ in sums)
         if in_target == (rows, sum(total for _, total in sums)):
@@ -122,7 +121,7 @@ class _Comparison:
                 break
             conditions = {side: side.among(self._key, list(suspects)) for side in sides}
             source = self._in_sources(conditions)
-            self._servers.wait_for_followers(self._shards)
+            self._servers.wait_for_followers(one.table for one in self._shards)
             target, again = self._digests(self._target, conditions[self._target]), self._in_sources(conditions)
             suspects = {
                 key: kind
@@ -131,24 +130,32 @@ class _Comparison:
             }
         return rows, {key: kind for key, kind in suspects.items() if kind != "extra" or not self._keeps_rows}
 
-    def repair(self, keys: list[Row]) -> None:
-        """Write these rows as the sources have them. Raises Again if one of them has changed until it was locked."""
-        state = self._servers.state
+    def repair(self, differences: dict[Row, str]) -> int:
+        """Write these rows as the sources have them. Raises Again if one of them has changed until it was locked.
+
+        Return their number, less the rows that they have displaced from a unique index: those may be missing now.
+        """
+        state, keys = self._servers.state, list(differences)
         conditions: dict[Side, list[str]] = {shard: shard.among(self._key, keys) for shard in self._shards}
         source = self._in_sources(conditions)
-        self._servers.wait_for_followers(self._shards)
+        self._servers.wait_for_followers(one.table for one in self._shards)
         for condition in self._first.in_target([key for key in keys if key not in source]):
             state.run(f"DELETE FROM {quote_table(self._target.name)} WHERE {condition}")
-        for shard in self._shards:
-            for start in range(0, len(keys), KEYS_PER_STATEMENT):
-                self._write(shard, keys[start : start + KEYS_PER_STATEMENT], source)
+        deleted = sum(
+            self._write(shard, keys[start : start + KEYS_PER_STATEMENT], source)
+            for shard in self._shards
+            for start in range(0, len(keys), KEYS_PER_STATEMENT)
+        )
+        displaced = max(0, deleted - list(differences.values()).count("different"))
         if self._in_sources(conditions) != source:
             raise Again
         # a row may have been deleted and inserted again meanwhile, and the follower has yet to insert it
         ids = [shard.table.id for shard in self._shards]
         state.run("UPDATE `tables` SET overwrite = overwrite + 1 WHERE id IN %s", ids)
+        return max(0, len(keys) - displaced)
 
-    def _write(self, shard: Shard, keys: list[Row], expected: Digests) -> None:
+    def _write(self, shard: Shard, keys: list[Row], expected: Digests) -> int:
+        """Return the number of rows that were replaced."""
         (condition,) = shard.among(self._key, keys)
         count, values, listing = shard.read(condition, self._listed(shard))
         if any(expected.get(row[:-1]) != row[-1] for row in rows_of(listing)):
@@ -157,8 +164,7 @@ class _Comparison:
         if not self._servers.state.fits(replace):
             raise TooLarge(shard, count)
         try:
-            if count:
-                self._servers.state.write(replace, partial(shard.count_invalid_enums, condition))
+            return count and self._servers.state.write(replace, partial(shard.count_invalid_enums, condition)) - count
         except SqlError as error:
             raise error if error.is_temporary else rejected_row(shard.name, "", error) from None
 

@@ -83,6 +83,8 @@ class ChunkWorker:
                 self._races[chunk.id] = self._races.get(chunk.id, 0) + (not isinstance(error, Behind))
                 self._stopping.wait(IDLE_S)
                 return True
+            if not servers.is_unchanged(table):  # the definitions may differ only until the follower has got there
+                return True
             problem, due_s = self._failed.get(table.id, (None, 0.0))
             problem = problem if problem and now_s < due_s + SHOWN_S else Problem(table.source, self._log)
             self._failed[table.id] = problem, time.monotonic() + max(problem.note(error), RETRY_S)

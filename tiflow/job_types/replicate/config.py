@@ -205,6 +205,8 @@ def _check_keys(value: Any, kind: Any, at: str) -> None:
             _check_keys(inner, known[key].type, f"{at}{key}.")
         if missing := [key for key, one in known.items() if one.required and key not in value]:
             raise ValueError(f"{at}{missing[0]}: is missing; add it as in examples/replicate.toml")
+    elif kind is TablePattern:
+        raise ValueError(f'{at[:-1]} = {value!r:.80}: must be like {{ db-name = "shop", tbl-name = "orders" }}')
     elif origin is dict and isinstance(value, dict):
         for key, inner in value.items():
             _check_keys(inner, arguments[1], f"{at}{key!s:.80}.")

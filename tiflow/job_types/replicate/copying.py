@@ -31,12 +31,12 @@ CHUNK_CHARS_MAX = 8 << 20  #: unless it is one row
 def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
     """Copy a chunk in the open transaction, and return its number of rows. Raises Again, Blocked and TooLarge."""
     condition, listed = shard.between(shard.key, chunk.bounds), shard.literals([*shard.identity, *shard.silent])
-    before = servers.position(shard)
+    before = servers.position(shard.table.source)
     count, values, listing = shard.read(condition, listed)
     insert = f"INSERT {shard.mapping.into()}{values}"
     if not servers.state.fits(insert) or (len(insert) > CHUNK_CHARS_MAX and count > 1):
         raise TooLarge(shard, count)
-    servers.wait_for_followers([shard])
+    servers.wait_for_followers([shard.table])
     if not count:
         return 0
     first = quote_name(shard.mapping.written[0])
@@ -51,7 +51,7 @@ def copy_chunk(servers: Servers, shard: Shard, chunk: Chunk) -> int:
         key = show_key(shard.identity, _keys(shard, rows_of(listing))[int(number[1]) - 1]) if number else ""
         raise rejected_row(shard.name, key, error) from None
     gone: list[Row] = []
-    if servers.position(shard) != before:
+    if servers.position(shard.table.source) != before:
         gone = _keys(shard, missing_in(listing, shard.listing(listed, condition)))
         if any(shard.listing(listed, one) for one in shard.among(shard.identity, gone)):
             raise Again  # it is back, or has only changed: its key from 'a' to 'A', or a value by a cascade

@@ -5,10 +5,12 @@ import re
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from decimal import Decimal
 from hashlib import sha256
 from typing import Any, ClassVar, Self
 
 import pymysql
+from pymysql.constants.FIELD_TYPE import NEWDECIMAL
 from pymysql.constants.SERVER_STATUS import SERVER_STATUS_IN_TRANS
 
 from tiflow.job_types.replicate.binlog.events import Name
@@ -103,7 +105,8 @@ def connect(server: Server, **options: Any) -> "pymysql.Connection[Any]":
     """Open a connection with autocommit. Raises Blocked, and the errors of PyMySQL."""
     if server.password_env and server.password_env not in os.environ:
         raise Blocked(
-            f'password-env = "{server.password_env}": this variable is not set; add it to [secrets] of the job file'
+            f'password-env = "{server.password_env}": this variable is not set; add it to [secrets] of the job file, '
+            "and export it for `tiflow replicate precheck`"
         )
     if (tls := server.security) is not None:
         options |= {"ssl_ca": tls.ssl_ca, "ssl_cert": tls.ssl_cert or None, "ssl_key": tls.ssl_key or None}
@@ -140,6 +143,7 @@ class Database:
         self.warnings = 0  #: of the last statement
         with self.errors():
             self.connection = connect(server, read_timeout=timeout_s)
+        self.connection.decoders[NEWDECIMAL] = lambda value: Decimal(_decoded(value))
         try:
             self.version, packet = self.rows("SELECT VERSION(), @@max_allowed_packet")[0]
             self.is_mariadb = "MariaDB" in self.version
@@ -226,14 +230,21 @@ class Database:
         return rows[0][0] if rows else None
 
     def _execute(self, sql: str, values: tuple[Any, ...]) -> tuple[int, list[tuple[Any, ...]]]:
-        with self.errors(), self.connection.cursor() as cursor:
-            count = cursor.execute(sql, values or None)
+        """Bytes that are not UTF-8, which MariaDB may have in defaults and in text, pass through unchanged."""
+        connection: Any = self.connection
+        with self.errors(), connection.cursor() as cursor:
+            query = cursor.mogrify(sql, values or None).encode(errors="surrogateescape")
+            connection.use_unicode = False
+            try:
+                count = cursor.execute(query)
+            finally:
+                connection.use_unicode = True
             self.warnings = cursor.warning_count
-            return count, list(cursor.fetchall())
+            return count, [tuple(map(_decoded, row)) for row in cursor.fetchall()]
 
     def fits(self, sql: str) -> bool:
         """Whether the server accepts a statement of this size. Otherwise it would close the connection."""
-        return 4 * len(sql) < self.packet_bytes or len(sql.encode()) < self.packet_bytes
+        return 4 * len(sql) < self.packet_bytes or len(sql.encode(errors="replace")) < self.packet_bytes
 
     @property
     def in_transaction(self) -> bool:
@@ -300,6 +311,10 @@ class Database:
     def release(self) -> tuple[int, ...]:
         """For example (8, 4, 2)."""
         return tuple(map(int, re.findall(r"\d+", self.version)[:3]))
+
+
+def _decoded(value: Any) -> Any:
+    return value.decode(errors="surrogateescape") if isinstance(value, bytes) else value
 
 
 def _lock_name(role: str) -> str:

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from tiflow.job_types.replicate.binlog.events import Name
 from tiflow.job_types.replicate.columns import quote_name
-from tiflow.job_types.replicate.database import quote_table
+from tiflow.job_types.replicate.database import quote_table, show_table
 from tiflow.job_types.replicate.rules import Destination
 from tiflow.job_types.replicate.sql import Reader, Token, closing, render, split
 
@@ -27,6 +27,10 @@ _VOLATILE = (
     "SERIAL",
     "UUID (",
     "UUID_SHORT (",
+    "SYS_GUID (",
+    "UUID_V4 (",
+    "UUID_V7 (",
+    "NEXT VALUE",
     "RAND (",
     "RANDOM_BYTES (",
     "SYSDATE (",
@@ -47,6 +51,11 @@ class Change(Struct, frozen=True):
     body: tuple[Token, ...] = ()  #: what follows the name; for an index, the clause of an equal ALTER TABLE
     flag: str = ""  #: OR REPLACE, IF NOT EXISTS or IGNORE
     like: Name | None = None  #: the model of CREATE TABLE … LIKE
+
+    @property
+    def removes_rows(self) -> bool:
+        is_partition = Reader(self.body).pass_to("DROP PARTITION", "TRUNCATE PARTITION")
+        return self.event in ("truncate table", "drop table", "drop database") or bool(is_partition)
 
     @property
     def remaining(self) -> set[Name]:
@@ -96,7 +105,7 @@ def _parse(reader: Reader, schema: str) -> Change:
         index, table = reader.tokens[start : reader.at - 1], reader.table(schema)
         words = f"{'ADD' if verb == 'CREATE' else 'DROP'} {index_kind} INDEX {condition}".split()
         end = Reader(rest := reader.rest())
-        rest = rest[: end.at - 1] if _pass_outside(end, "ALGORITHM", "LOCK") else rest
+        rest = rest[: end.at - 1] if _pass_outside(end, "ALGORITHM", "LOCK", "NOWAIT", "WAIT") else rest
         drop = [Token("DROP INDEX IF EXISTS"), index[0], Token(",", ",")] if flag else []
         return Change(f"{verb.lower()} index", (table,), body=(*drop, *(Token(w, w) for w in words), *index, *rest))
     if verb == "DROP":
@@ -104,7 +113,10 @@ def _parse(reader: Reader, schema: str) -> Change:
     if verb == "RENAME":
         pairs = [_old_and_new(Reader(part), schema) for part in split(reader.rest())]
         return Change("rename table", tuple(old for old, _ in pairs), tuple(new for _, new in pairs))
-    table, body = reader.table(schema), tuple(reader.rest())
+    table = reader.table(schema)
+    if reader.take("NOWAIT", "WAIT") == "WAIT":
+        reader.at += 1  # its seconds
+    body = tuple(reader.rest())
     if verb == "CREATE":
         like = reader.table(schema) if reader.take("LIKE", "( LIKE") else None
         return Change("create table", (table,), body=body, flag=flag or condition, like=like)
@@ -143,9 +155,10 @@ class Translator(Struct, frozen=True):
     table: Name
     destination_of: Callable[[Name], Destination]
     collations: Mapping[str, str] = {}  #: substitutes for those that the target lacks
+    sees_cascades: Callable[[Name], bool] = lambda _: True  #: whether those from a table reach the target
 
-    def create(self, change: Change) -> str:
-        """Return the CREATE TABLE for the target. Raises NotFollowed."""
+    def create(self, change: Change, collation: str = "") -> str:
+        """Return the CREATE TABLE for the target, with `collation` unless it names one. Raises NotFollowed."""
         body, destination = list(change.body), self.destination_of(self.table)
         if not body or body[0].word != "(":
             raise NotFollowed("it has no list of columns")
@@ -159,7 +172,9 @@ class Translator(Struct, frozen=True):
         if destination.constants:
             parts += self._inline_keys(split(body[1:end]))
         verb = "CREATE OR REPLACE" if change.flag == "OR REPLACE" else "CREATE"
-        options = render(self.general(self._columns_in_parentheses(body[end + 1 :])))
+        options = render(self.general(self._columns_in_parentheses(_for_innodb(body[end + 1 :]))))
+        if collation and not _pass_outside(Reader(body[end + 1 :]), "CHARSET", "CHARACTER", "COLLATE"):
+            options = f"COLLATE {collation} {options}"
         return f"{verb} TABLE {quote_table(destination.table)} ({', '.join(parts)}) {options}"
 
     def alter(self, change: Change) -> list[list[Token]]:
@@ -176,15 +191,7 @@ class Translator(Struct, frozen=True):
                 clauses += [[Token("ADD", "ADD"), *one] for one in split(reader.rest()[:-1])]
             elif not (reader.take("ALGORITHM", "LOCK") and len(clause) <= 3):  # the target chooses what it can do
                 clauses.append(clause)
-        clauses = [new for clause in clauses if (new := self._clause(clause))]
-        for clause in clauses:
-            if (
-                clause[0].word == "ADD"
-                and (at := _column_places(clause))
-                and Reader(clause[at[0] + 1 :]).pass_to(*_VOLATILE)
-            ):
-                raise NotFollowed("the values of the new column would differ from those in the source")
-        return clauses
+        return [new for clause in clauses if (new := self._clause(clause))]
 
     def _clause(self, clause: list[Token]) -> list[Token]:
         """Translate a clause of ALTER TABLE. Return nothing if it is about an ignored column."""
@@ -199,6 +206,7 @@ class Translator(Struct, frozen=True):
             clause = clause[:-2] if destination.column(clause[-1].name) is None else clause
             places += [len(clause) - 1] * (clause[-2].word == "AFTER")
         named = [_renamed(token, destination) if at in places else token for at, token in enumerate(clause)]
+        named = self._with_shard_in_foreign_key(named) if places or _is_about_index(clause) else _for_innodb(named)
         try:
             named = self.general(self._columns_in_parentheses(named))
         except NotFollowed:
@@ -225,16 +233,28 @@ class Translator(Struct, frozen=True):
         return result
 
     def general(self, tokens: list[Token]) -> list[Token]:
-        """Substitute collations, and the engine: only InnoDB changes rows and positions in one transaction."""
+        """Substitute collations."""
         result = []
         for at, token in enumerate(tokens):
-            before = [one.word for one in tokens[max(0, at - 2) : at]]
-            if before == ["ENGINE", "="]:
-                token = Token("InnoDB", spaced=token.spaced)
-            elif "COLLATE" in before and (other := self.collations.get(token.text.strip("'\"`").lower())):
-                token = Token(other, spaced=token.spaced)
-            result.append(token)
+            is_collation = any(one.word == "COLLATE" for one in tokens[max(0, at - 2) : at])
+            other = is_collation and self.collations.get(token.text.strip("'\"`").lower())
+            result.append(Token(other, spaced=token.spaced) if other else token)
         return result
+
+    def _with_shard_in_foreign_key(self, clause: list[Token]) -> list[Token]:
+        """Add the columns that name the shard to both sides, so that a cascade stays in its shard."""
+        reader = Reader(clause)
+        if not reader.pass_to("REFERENCES"):
+            return clause
+        own_end, parent = reader.at - 2, reader.table(self.table[0])
+        if not self.sees_cascades(parent) and Reader(reader.rest()).pass_to("CASCADE", "SET NULL"):
+            raise NotFollowed(f"the cascades from {show_table(parent)}, which is not replicated, are not logged")
+        if not (constants := self.destination_of(parent).constants):
+            return clause
+        if constants.items() - self.destination_of(self.table).constants.items() or clause[own_end].word != ")":
+            raise NotFollowed(f"its foreign key does not say to which shard of {show_table(parent)} it refers")
+        names, end = [Token(f", {quote_name(name)}", spaced=False) for name in constants], closing(clause, reader.at)
+        return [*clause[:own_end], *names, *clause[own_end:end], *names, *clause[end:]]
 
     def _with_constants(self, clause: list[Token], *, is_column: bool) -> list[Token]:
         """Add the columns that name the shard to a unique key, since its values are unique only within the shard."""
@@ -264,10 +284,31 @@ class Translator(Struct, frozen=True):
         ]
 
 
+def _for_innodb(options: list[Token]) -> list[Token]:
+    """Substitute the engine, and leave out the options of others: only InnoDB commits rows and positions together."""
+    reader, result = Reader(options), list[Token]()
+    while reader.at < len(options):
+        start = reader.at
+        if reader.take("STORAGE ENGINE =", "STORAGE ENGINE", "ENGINE =", "ENGINE"):
+            result.append(Token("ENGINE = InnoDB"))
+            reader.at += 1
+        elif reader.take("PAGE_CHECKSUM =", "TRANSACTIONAL ="):
+            reader.at += 1
+        elif not reader.take("ROW_FORMAT = FIXED", "ROW_FORMAT = PAGE"):
+            is_list = options[start].word == "(" and Reader(options[start + 1 :]).take("PARTITION", "SUBPARTITION")
+            reader.at = (start if is_list else closing(options, start)) + 1
+            result += options[start : reader.at]
+    return result
+
+
 def _renamed(token: Token, destination: Destination) -> Token:
     if (name := destination.column(token.name)) is None:
         raise NotFollowed(f"it needs the column {token.name}, which is in ignore-columns")
     return token if name == token.name else Token(quote_name(name), "", name, token.spaced)
+
+
+def _is_about_index(clause: Sequence[Token]) -> bool:
+    return bool(Reader(clause[1:]).take(*_CONSTRAINTS, *_INDEXES))
 
 
 def _column_places(clause: Sequence[Token]) -> list[int]:
@@ -284,6 +325,19 @@ def _column_places(clause: Sequence[Token]) -> list[int]:
 def _refuse_versioning(tokens: Sequence[Token]) -> None:
     if Reader(tokens).pass_to("SYSTEM VERSIONING"):
         raise NotFollowed("tables with system versioning are not supported")
+
+
+def is_volatile(clauses: Sequence[Sequence[Token]]) -> bool:
+    """Return whether clauses of ALTER TABLE give the existing rows other values each time that they run."""
+    for clause in clauses:
+        end = -2 if len(clause) > 2 and clause[-2].word == "AFTER" else None
+        if (
+            clause[0].word == "ADD"
+            and (at := _column_places(clause))
+            and Reader(clause[at[0] + 1 : end]).pass_to(*_VOLATILE)
+        ):
+            return True
+    return False
 
 
 def turn_among_shards(clauses: Sequence[Sequence[Token]]) -> Literal["first", "last"]:
@@ -304,5 +358,7 @@ def _turn(clause: Sequence[Token]) -> Literal["first", "last"]:
     if Reader(clause).take("DROP PARTITION", "TRUNCATE PARTITION", "DROP PRIMARY"):
         raise NotFollowed("it would affect the rows of other shards")
     if names:
-        return "last" if clause[0].word == "DROP" else "first"
+        # rows of a shard that lacks a new column need the default with which it is added
+        changes_default = clause[0].word == "ALTER"
+        return "last" if clause[0].word == "DROP" or changes_default else "first"
     return "last" if Reader(clause).take(*(f"ADD {word}" for word in _CONSTRAINTS)) else "first"

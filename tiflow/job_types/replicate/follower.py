@@ -31,6 +31,7 @@ ROW_CHARS = 200  #: counted for each row, for the time that it takes
 IDLE_S = 1.0  #: between two commits of nothing but a position
 CHORES_S = 0.25
 SAMPLE_S = 0.1
+EXPECT_S = 3.0
 SOURCE_TIMEOUT_S = 30.0
 
 
@@ -148,6 +149,7 @@ class _Session:
         self._begun_s: float | None = None  #: when the first transaction after `_saved` was written
         self._commit_s = self._save_s = self._chores_s = 0.0  #: when each of these is due
         self._has_chunks = True
+        self._expected = 0.0, self._saved  #: a time from which an idle stream must have reached a position
         #: work that waits until the changes up to a position are applied
         self._pending: dict[str, tuple[Position, Callable[[], None]]] = {}
 
@@ -188,7 +190,7 @@ class _Session:
                     statement=f"transaction {transaction}",
                 )
             elif (shape := self._catalog.shape(event)) is not None:
-                self._add(shape, event)
+                self._add(shape, shape.converted(event))
         except Blocked as error:
             error.transaction = transaction
             self._commit(wait=True)  # stop exactly before this transaction
@@ -223,6 +225,10 @@ class _Session:
                 self._follower.problem.clear()
         if now_s >= self._chores_s and not self._lanes.is_recovering:
             self._do_chores(now_s)
+        if event.idle and now_s >= self._expected[0]:
+            if not self._stream.position.covers(self._expected[1]):
+                raise Again  # GTIDs were added that are in no log; the source says so to a new stream
+            self._expected = now_s + EXPECT_S, self._source.position(self._saved.gtids is not None)
 
     def _commit(self, *, wait: bool = False) -> None:
         """Write the transactions that have ended, unless a part of the next one is written."""

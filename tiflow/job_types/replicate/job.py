@@ -17,7 +17,7 @@ from tiflow.job_types.replicate.config import Config
 from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
 from tiflow.job_types.replicate.members import Chunks, Follow
 from tiflow.job_types.replicate.prechecks import Finding, run_prechecks
-from tiflow.job_types.replicate.problems import Problem
+from tiflow.job_types.replicate.problems import Problem, start_over
 from tiflow.job_types.replicate.state import State
 from tiflow.job_types.replicate.status import Overview, Summary, check_of, read_overview, shortened, tables_of
 from tiflow.spec.model import RetryPolicy
@@ -132,7 +132,10 @@ class Replicate(JobMaster):
             for one in findings:
                 self.log.error("precheck_failed", item=one.item, finding=str(one), fatal=one.fatal)
             # the error of a job is cut after 1,000 characters
-            head = f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists all:"
+            head = (
+                f"{len(fatal)} of the prechecks failed; `tiflow replicate precheck FILE` lists all. Then run "
+                f"`tiflow job restart {self.job_id}`."
+            )
             raise Final("\n".join([head, *fatal]))
 
     # ---- afterwards
@@ -258,3 +261,7 @@ def _known_sources(config: Config) -> set[str]:
 def _create_state(config: Config, job_id: str, claim: bool) -> None:
     with State(config, timeout_s=TIMEOUT_S, use=False) as state:
         state.create(job_id, claim=claim)
+        if claim and config.task_mode == "full" and read_overview(state).phase == "following":
+            raise Final(
+                f'the copy with name = "{config.name}" was completed earlier. To copy again, {start_over(config)}'
+            )

@@ -20,6 +20,7 @@ from tiflow.job_types.replicate.problems import Activity
 from tiflow.job_types.replicate.rules import Rules
 from tiflow.job_types.replicate.state import Division, State
 
+LOCK_WAIT_S = 4  #: ends a circle of waits that the server cannot see, because a part of it is in a worker
 _FOREIGN_KEY_FAILS = (1451, 1452)
 _SLOW = "the target has not yet taken a batch of changes. Look for locks there with SHOW PROCESSLIST."
 
@@ -60,6 +61,7 @@ class Lanes:
         self._connections = [resources.enter_context(State(config)) for _ in state.positions(self._source)]
         for lane, connection in enumerate(self._connections):
             connection.take_over(f"{state.schema} lane {lane} of {self._source}")
+            connection.run(f"SET SESSION innodb_lock_wait_timeout = {LOCK_WAIT_S}")
         positions = state.positions(self._source)  # now that no earlier attempt can commit
         self.start = earliest(positions)
         self._ahead = {lane: one for lane, one in enumerate(positions) if not self.start.covers(one)}
@@ -103,8 +105,10 @@ class Lanes:
 
     def _write(self, batch: list[tuple[Shape, Rows]], position: Position | None) -> None:
         batch = without_skipped(batch, self._rules, self._connections[0])
+        # A lane that keeps its transaction open for the next part could hold a lock on a gap that another one needs.
+        is_split = position is None or self._changes > 0
         for shape, rows in batch:
-            self._divisions.setdefault(shape.table_id, shape.division)
+            self._divisions.setdefault(shape.table_id, 0 if is_split else shape.division)
             self._changes += len(rows.changes)
         parts = [
             self._threads.submit(self._write_lane, lane, steps, position)
@@ -128,7 +132,7 @@ class Lanes:
     def _write_lane(self, lane: int, steps: list[Step], position: Position | None) -> None:
         target = self._connections[lane]
         try:
-            if (steps or position is None) and not target.in_transaction:
+            if steps and not target.in_transaction:
                 target.run("BEGIN")
             for step in steps:
                 _run(target, step)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tiflow.job_types.replicate.config import Config
-from tiflow.job_types.replicate.database import DENIED, DISCONNECTED, Blocked, SqlError, show_table
+from tiflow.job_types.replicate.database import CONFLICT, DENIED, DISCONNECTED, Blocked, SqlError, show_table
 
 TEXT_CHARS = 2_000
 RECONNECT_S = 0.2
@@ -31,6 +31,7 @@ class Problem:
         """Count a failure. Return the seconds to wait before the next attempt."""
         self._failures += 1
         if self._failures == 1:
+            self._log.info("retrying", source=self._source, reason=describe(error))
             return 0.0
         if str(error) != str(self.error):
             self._log.warning("waiting", source=self._source, reason=describe(error))
@@ -40,7 +41,7 @@ class Problem:
             "time": time.time(),
             "source": self._source,
             "table": show_table(table) if table else "",
-            "key": key[:TEXT_CHARS],
+            "key": _printable(key),
             "message": describe(error),
         }
         return RECONNECT_S if isinstance(error, SqlError) and error.is_temporary else RETRY_S
@@ -77,8 +78,16 @@ def describe(error: Blocked | SqlError) -> str:
         remedy = ". The job continues when the server answers; if it has moved, use `tiflow job update`."
     elif isinstance(error, SqlError) and error.code in DENIED:
         remedy = ". Grant the privilege, or change user or password with `tiflow job update`."
-    return f"{error}{remedy}"[:TEXT_CHARS]
+    elif isinstance(error, SqlError) and error.code in CONFLICT:
+        remedy = ". Another transaction holds a lock; find it with SHOW PROCESSLIST."
+    return _printable(f"{error}{remedy}")
+
+
+def _printable(text: str) -> str:
+    return text[:TEXT_CHARS].encode(errors="replace").decode()
 
 
 def start_over(config: Config) -> str:
-    return f"start over: cancel the job, drop the schema {config.state_schema} and the copied tables in the target."
+    return (
+        f"start over: drop the schema {config.state_schema} and the copied tables in the target, and run a new job."
+    )

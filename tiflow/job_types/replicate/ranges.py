@@ -45,7 +45,7 @@ class Side:
         found = self.database.rows(
             f"SELECT {_joined(values)} {self._from} {self.between(key, bounds)} ORDER BY {order} LIMIT {rows - 1}, 1"
         )
-        return tuple(_text(found[0][0]).split(_VALUES)) if found else None
+        return tuple(found[0][0].split(_VALUES)) if found else None
 
     def literals(self, names: Sequence[str]) -> list[str]:
         return [literal_sql(self.columns[name]) for name in names]
@@ -76,7 +76,7 @@ class Side:
             reported, warnings = database.warnings, database.rows("SHOW WARNINGS")
             if any(row[1] in _CUT for row in warnings) or (reported > len(warnings) and count > 1):
                 raise TooLarge(self, count)
-        return count, [_text(one or "") for one in found]
+        return count, [one or "" for one in found]
 
 
 class Shard(Side):
@@ -160,7 +160,3 @@ def _joined(values: Sequence[str]) -> str:
 
 def _listing(values: Sequence[str]) -> str:
     return "GROUP_CONCAT(" + ", '\\Z', ".join(values) + " SEPARATOR '\\0')"
-
-
-def _text(value: str | bytes) -> str:
-    return value.decode() if isinstance(value, bytes) else value

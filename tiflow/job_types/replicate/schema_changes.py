@@ -18,6 +18,7 @@ from tiflow.job_types.replicate.database import NO_SUCH_TABLE, Blocked, SqlError
 from tiflow.job_types.replicate.problems import Activity
 from tiflow.job_types.replicate.sql import Token, render, tokenize
 from tiflow.job_types.replicate.state import Table, as_json
+from tiflow.job_types.replicate.tables import has_rows
 
 SHOWN_CHARS = 1_000  #: of a statement
 _SKIP = "then run `tiflow replicate skip <job>`."
@@ -25,7 +26,7 @@ _REMEDIES = {
     "rename table": f"Drop or rename the old table in the target, {_SKIP} A table with a new name is copied again.",
     "unknown": "Run `tiflow replicate skip <job>`, and then `tiflow replicate check <job> --repair`.",
 }
-_BY_HAND = f"Make the change in the target yourself, if it is needed there, {_SKIP}"
+_BY_HAND = f"Make the change in the target yourself, if it is needed there, {_SKIP} Check the table afterwards."
 
 
 class Progress(Struct, frozen=True):
@@ -43,6 +44,7 @@ class Plan(Struct):
     added: list[Name] = []
     moved: list[Table] = []  #: with their new names
     removed: list[Table] = []
+    keeping: list[Name] = []  #: targets that keep rows which the statement has removed in the source
     #: for a merged table: the digest of the change, and the ids of the shards that have yet to make it
     awaited: tuple[str, set[int]] | None = None
 
@@ -53,6 +55,8 @@ class SchemaChanges:
         self._catalog, self._rules, self._state = catalog, catalog.rules, catalog.state
         self._folds_names = catalog.source.value("SELECT @@lower_case_table_names") == 1
         self._marker = self._state.schema, f"rename_{_digest(self._rules.source_id)[:16]}"
+        if not self._progress().fingerprint:  # otherwise the statement may have dropped them
+            catalog.forget_dropped()
 
     def apply(self, statement: Statement, transaction: str, *, skip: bool) -> str:
         """Follow a statement, after all earlier changes are committed. Return what has run in the target.
@@ -74,13 +78,14 @@ class SchemaChanges:
             return ""
         id_ = f"{transaction} {_digest(statement.sql)}"
         with self._state.exclusive(f"{self._state.schema} schema"):
-            saved = self._state.value("SELECT schema_change FROM sources WHERE source = %s", self._rules.source_id)
-            progress = json.decode(saved or "{}", type=Progress)
+            progress = self._progress()
             if progress == Progress(id_):
                 return ""
             try:
                 followed = [t for t in tables if not skip and not self._rules.skips(t, change.event, statement.sql)]
                 plan = self._plan(change, tables, followed)
+                if change.removes_rows and not skip:
+                    plan.keeping = [self._rules.destination(one).table for one in tables if one not in followed]
                 if plan.sql:
                     self._run(plan, statement, id_, progress.fingerprint if progress.id == id_ else "")
             except (ddl.NotFollowed, SqlError) as error:
@@ -107,9 +112,10 @@ class SchemaChanges:
         known = self._catalog.tables
         if change.event == "unknown":
             named = {token.name.lower() for token in tokens}
-            if tokens[0].word == "SELECT":  # how a call of a function that writes is logged
-                return [name for name in known if name[0] == schema or name[0].lower() in named]
-            return [name for name in known if name[1].lower() in named or (name[0], "") in change.tables]
+            # It may write through a view or a function, so it is enough that it is near a table.
+            schemas = {schema.lower(), *named}
+            near = [name for name in known if name[0].lower() in schemas]
+            return [name for name in near if name[1].lower() in named] or near
         if change.event.endswith("database"):
             inside = [name for name in known if (name[0], "") in change.tables and change.event == "drop database"]
             return [*inside, *(name for name in change.tables if self._rules.wants_schema(name[0]))]
@@ -125,7 +131,7 @@ class SchemaChanges:
         if change.event in ("drop table", "drop database"):
             return self._drop(change, tables, followed)
         if followed != names:  # under its new name, a table is found and copied again
-            return Plan(removed=tables if change.new_names else [])
+            return Plan(targets=[table.target for table in tables], removed=tables if change.new_names else [])
         if change.event == "unknown":
             raise ddl.NotFollowed("it was logged as a statement, not as rows; all sessions need binlog_format = ROW")
         if change.event.endswith("database"):
@@ -160,7 +166,8 @@ class SchemaChanges:
         elif not catalog.needs_creating(name):
             return Plan(added=[name])
         if change.like is None:
-            sql = catalog.translator(name).create(change)
+            catalog.create_schema(name[0], target[0])
+            sql = catalog.translator(name).create(change, catalog.inherited_collation(name[0], target[0]))
         elif (model := catalog.table(change.like)) is not None and self._has_same_columns(model.name, name):
             sql = (
                 f"CREATE {'OR REPLACE' if known else ''} TABLE {quote_table(target)} LIKE {quote_table(model.target)}"
@@ -214,6 +221,8 @@ class SchemaChanges:
     def _alter(self, change: ddl.Change, table: Table) -> Plan:
         plan = self._rename(change) if change.new_names else Plan()
         clauses = self._catalog.translator(table.name).alter(change)
+        if ddl.is_volatile(clauses) and (has_rows(self._state, table.target) or self._state.open_tables("copy")):
+            raise ddl.NotFollowed("the values of the new column would differ from those in the source")
         parts = [*map(render, clauses), *(f"RENAME TO {quote_table(target)}" for target in plan.targets[1:])]
         plan.sql = f"ALTER TABLE {quote_table(table.target)} {', '.join(parts)}" if parts else ""
         plan.targets = plan.targets or [table.target]
@@ -256,7 +265,18 @@ class SchemaChanges:
             self._save(Progress(id_, fingerprint))
         running = f"this statement is running in the target, and later changes wait for it:\n{plan.sql[:SHOWN_CHARS]}"
         with self._activity.during(running), self._state.session_like(statement.session):
+            if zone := statement.session.get("time_zone"):  # it is logged if it affects the result
+                self._state.run(f"SET SESSION time_zone = {self._zone_in_target(zone, statement)}")
             self._state.run(sql)
+
+    def _zone_in_target(self, zone: str, statement: Statement) -> str:
+        """Return the offset that the zone of the source's machine had, if the target's machine has another zone."""
+        source, query = self._catalog.source, "SELECT @@system_time_zone"
+        if zone != "'SYSTEM'" or source.value(query) == self._state.value(query):
+            return zone
+        time = f"FROM_UNIXTIME({statement.session['timestamp']})"
+        minutes = source.value(f"SELECT TIMESTAMPDIFF(MINUTE, {time}, CONVERT_TZ({time}, '+00:00', 'SYSTEM'))")
+        return f"'{'-' if minutes < 0 else '+'}{abs(minutes) // 60}:{abs(minutes) % 60:02}'"
 
     def _fingerprint(self, plan: Plan) -> str:
         parts: list[object] = []
@@ -276,6 +296,8 @@ class SchemaChanges:
         with state.transaction():
             for table in plan.removed:
                 state.remove_table(table)
+            for target in plan.keeping:
+                state.run("UPDATE `tables` SET keeps_rows = TRUE WHERE (target_schema, target_table) = %s", target)
             for table in plan.moved:
                 state.move_table(table)
             for name in plan.added:
@@ -287,6 +309,10 @@ class SchemaChanges:
                     state.run("INSERT INTO awaited VALUES (%s, %s, %s)", table_id, digest, sql[:SHOWN_CHARS])
             state.invalidate_chunks(plan.targets)
             self._save(Progress(id_))
+
+    def _progress(self) -> Progress:
+        saved = self._state.value("SELECT schema_change FROM sources WHERE source = %s", self._rules.source_id)
+        return json.decode(saved or "{}", type=Progress)
 
     def _save(self, progress: Progress) -> None:
         query = "UPDATE sources SET schema_change = %s WHERE source = %s"

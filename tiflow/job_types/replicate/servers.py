@@ -14,6 +14,7 @@ from tiflow.job_types.replicate.state import State, Table
 from tiflow.job_types.replicate.tables import read_target
 
 FOLLOWER_WAIT_S = 2.0
+POLL_S = 0.01
 LOCK_WAIT_S = 2  #: shorter than that of the lanes, so that a chunk gives way to changes
 
 
@@ -32,45 +33,51 @@ class Servers:
         self._shards: dict[int, Shard] = {}
         self._applied: dict[str, Position] = {}
 
+    def source(self, source_id: str) -> Database:
+        if source_id not in self._sources:
+            database = Database(self.config.source(source_id).server, f"the source {source_id}")
+            self._sources[source_id] = self._resources.enter_context(database)
+        return self._sources[source_id]
+
     def shard(self, table: Table) -> Shard:
         known = self._shards.get(table.id)
         if known is None or known.table.version != table.version:
-            if table.source not in self._sources:
-                server = self.config.source(table.source).server
-                self._sources[table.source] = self._resources.enter_context(
-                    Database(server, f"the source {table.source}")
-                )
-            destination, target = (
-                self.rules[table.source].destination(table.name),
-                read_target(self.target, table.target),
-            )
-            known = self._shards[table.id] = Shard(self._sources[table.source], table, destination, target)
+            destination = self.rules[table.source].destination(table.name)
+            known = Shard(self.source(table.source), table, destination, read_target(self.target, table.target))
+            self._shards[table.id] = known
         return known
 
     def forget_definitions(self) -> None:
         self._shards = {}
 
-    def position(self, shard: Shard) -> Position | None:
+    def position(self, source_id: str) -> Position | None:
         """Return the end of the binary log of a source; None: changes are not followed."""
         if self.config.task_mode == "full":
             return None
-        if (source := shard.table.source) not in self._applied:
-            self._applied[source] = earliest(self.target.positions(source))
-        return shard.database.position(self._applied[source].gtids is not None)
+        if source_id not in self._applied:
+            self._applied[source_id] = earliest(self.target.positions(source_id))
+        return self.source(source_id).position(self._applied[source_id].gtids is not None)
 
-    def wait_for_followers(self, shards: Iterable[Shard]) -> None:
-        """Wait until the target has all changes that these sources have now. Raises Again if that takes long."""
+    def wait_for_followers(self, tables: Iterable[Table]) -> None:
+        """Wait until the target has all changes that the sources of these tables have now. Raises Behind."""
         start_s = time.monotonic()
-        for source, shard in {shard.table.source: shard for shard in shards}.items():
-            if (position := self.position(shard)) is None:
+        for source_id in {table.source for table in tables}:
+            if (position := self.position(source_id)) is None:
                 return
-            while not self._applied[source].covers(position):
+            while not self._applied[source_id].covers(position):
                 if time.monotonic() > start_s + FOLLOWER_WAIT_S:
                     raise Behind
-                self._applied[source] = earliest(self.target.positions(source))
-                if not self._applied[source].covers(position):
-                    time.sleep(0.01)
+                time.sleep(POLL_S)
+                self._applied[source_id] = earliest(self.target.positions(source_id))
         self.waited_s += time.monotonic() - start_s
+
+    def is_unchanged(self, table: Table) -> bool:
+        """Whether it is certain that no schema change of a table has happened since it was read from the state."""
+        try:
+            self.wait_for_followers([table])
+        except Behind:
+            return False
+        return [one.version for one in self.target.tables("id = %s", table.id)] == [table.version]
 
 
 class Behind(Again):

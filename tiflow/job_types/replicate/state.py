@@ -33,6 +33,7 @@ _TABLES = {
         version BIGINT NOT NULL DEFAULT 0 COMMENT 'grows before and after each schema change',
         overwrite BIGINT NOT NULL COMMENT 'not 0: a chunk may have written a row that a change will insert',
         unchecked BOOL NOT NULL COMMENT 'whether no check has begun since its copy',
+        keeps_rows BOOL NOT NULL DEFAULT FALSE COMMENT 'whether a filter has skipped a statement that removes rows',
         rows_copied BIGINT NOT NULL DEFAULT 0, rows_estimated BIGINT NOT NULL,
         KEY (source, source_schema, source_table), KEY (target_schema, target_table)""",
     "chunks": """
@@ -49,7 +50,7 @@ _TABLES = {
         format INT PRIMARY KEY, owner VARCHAR(300) NOT NULL COMMENT 'the job that runs this replication',
         check_number INT NOT NULL DEFAULT 0, check_repairs BOOL NOT NULL DEFAULT FALSE""",
 }
-_TABLE = "id, source, source_schema, source_table, target_schema, target_table, version, overwrite"
+_TABLE = "id, source, source_schema, source_table, target_schema, target_table, version, overwrite, keeps_rows"
 
 Kind: TypeAlias = Literal["copy", "check"]
 #: the lane that has all rows of a table, or the indexes of the values whose hash chooses the lane of each row
@@ -65,6 +66,7 @@ class Table(Struct, frozen=True):
     target: Name
     version: int
     overwrite: int
+    keeps_rows: bool
 
 
 class Bounds(Struct, frozen=True):

@@ -33,6 +33,7 @@ class Overview(Struct, frozen=True):
     to_check: int = 0
     different: int = 0
     repaired: int = 0
+    not_checked: int = 0  #: tables
     awaited: list[str] = []  #: schema changes that some shards have yet to make
 
     @property
@@ -59,8 +60,10 @@ def read_overview(state: State) -> Overview:
         "FROM `tables` WHERE source IN %s GROUP BY source",
         *([0, *copying], state.source_ids),
     )
-    check = state.rows("SELECT SUM(rows_checked), SUM(rows_estimated), SUM(different), SUM(repaired) FROM checks")[0]
-    checked, to_check, different, repaired = (int(one or 0) for one in check)
+    sums = "SUM(rows_checked), SUM(rows_estimated), SUM(different), SUM(repaired), SUM(skipped <> '')"
+    checked, to_check, different, repaired, skipped = (
+        int(n or 0) for n in state.rows(f"SELECT {sums} FROM checks")[0]
+    )
     awaited = state.rows(
         "SELECT MIN(statement), COUNT(*), MIN(CONCAT(source_schema, '.', source_table, ' of ', source)) FROM awaited "
         "JOIN `tables` ON id = table_id GROUP BY digest LIMIT 5"
@@ -80,6 +83,7 @@ def read_overview(state: State) -> Overview:
         to_check=to_check,
         different=different,
         repaired=repaired,
+        not_checked=skipped,
         awaited=[
             f"{first}{f' and {count - 1} more shards' * (count > 1)} did not yet follow: {statement[:200]}"
             for statement, count, first in awaited
@@ -165,7 +169,11 @@ class Summary:
                 f"check {overview.check_number} has found {unrepaired:,} rows that differ; "
                 f"run `tiflow replicate check {self._job_id} --repair`"
             )
+        if overview.not_checked:
+            status["warnings"].append(f"tables that filters keep from being checked: {overview.not_checked}")
         status |= self._errors(workers, problem)
+        if "waiting" in status and "progress" in status:
+            status["progress"]["left_s"] = None
         count = sum(overview.tables.values())
         verb = "" if "progress" in status else "waiting with " if "waiting" in status else "following "
         parts = [f"{verb}{count:,} table{'s' * (count != 1)}", speed]

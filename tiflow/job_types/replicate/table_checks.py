@@ -66,6 +66,12 @@ class TableChecks:
             for key in read_foreign_keys(source, schemas):
                 if key.cascades and key.child in listed:
                     self._cascading.add(rules.destination(key.child).table)
+                    if rules.skips_rows(key.child) or rules.skips_rows(key.parent):
+                        problem = (
+                            f"filters skip changes, but {show_table(key.parent)} cascades to {show_table(key.child)}"
+                        )
+                        remedy = "Create the child in the target without the foreign key, and ignore this item."
+                        yield Flaw("foreign_key", problem, remedy)
                     if key.parent not in listed:
                         problem = f"changes of {show_table(key.parent)} cascade to {show_table(key.child)} unlogged"
                         yield Flaw("foreign_key", problem, "Replicate both tables, or neither.")
@@ -211,9 +217,8 @@ class TableChecks:
                     yield Flaw("character_set", problem, f"Change it to {old.charset} or utf8mb4.")
                 elif name in mapping.key and old.collation != new.collation:
                     problem = f"the key {name} of {shown} has {new.collation}, but that of the source {old.collation}"
-                    yield Flaw(
-                        "character_set", problem, "Different keys may be equal there; use the same.", fatal=False
-                    )
+                    merges = new.collation.endswith("_ci") and not old.collation.endswith("_ci")
+                    yield Flaw("character_set", problem, "Different keys may be equal there; use the same.", merges)
 
     def _is_filled(self, name: Name) -> bool:
         """Whether this replication has written to a table of the target."""

@@ -66,7 +66,7 @@ def read_target(target: Database, name: Name) -> Definition:
     """Return the definition of a table that must exist in the target. Raises Blocked."""
     if (definition := read_definition(target, name)) is None:
         raise Blocked(
-            f"the table {show_table(name)} is missing in the target. Create it, and then fill it with "
+            f"the table {show_table(name)} is missing in the target. Create it again, and fill it with "
             "`tiflow replicate check <job> --repair`.",
             table=name,
         )
@@ -144,8 +144,8 @@ class Mapping:
         ):
             raise Blocked(
                 f"{show_table(source)} has no key in the target. It needs a primary key, or a unique index of "
-                "columns that are NOT NULL, without ignored columns. Put the table into ignore-tables with "
-                "`tiflow job update <job> FILE`, and take it out again when it has a key.",
+                "columns that are NOT NULL, without ignored columns. Drop the table in the target: the other tables "
+                "then continue, and it is copied again when it has a key in the source.",
                 table=source,
             )
         self.key = keys[0]
