@@ -206,7 +206,8 @@ class MariaDb(Server):
         path = _program(program)
         assert path is not None, program
         # mariadbd refuses to run as root without --user.
-        return [path, "--no-defaults", f"--datadir={data}", f"--user={getpass.getuser()}"]
+        # A server that starts deletes the temporary tables in its tmpdir, also those of other servers.
+        return [path, "--no-defaults", f"--datadir={data}", f"--tmpdir={data.parent}", f"--user={getpass.getuser()}"]
 
 
 class MySql(Server):

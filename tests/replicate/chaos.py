@@ -60,12 +60,14 @@ class Observer(Threads):
             seen |= errors
 
 
-def schedule(job: Job, kinds: Sequence[str], seconds: float, random: Random) -> Iterator[tuple[str, bool]]:
+def schedule(
+    job: Job, kinds: Sequence[str], seconds: float, pause_s: float, random: Random
+) -> Iterator[tuple[str, bool]]:
     """Yield kinds of faults and whether the copy runs, until `seconds` after it. Each round has each kind once."""
     copied, advanced_s, end_s = 0, time.monotonic(), None
     while True:
         for kind in random.sample(kinds, len(kinds)):
-            time.sleep(random.uniform(0, 1))
+            time.sleep(random.uniform(0, 2 * pause_s if end_s is None else 1))
             status = job.wait("a status", job.status, GIVE_UP_S)
             now = time.monotonic()
             if end_s is None and status.get("phase") == "following":
@@ -83,13 +85,13 @@ def wait_low(job: Job, heartbeat: Heartbeat, since_s: float, calm_s: float) -> f
     return job.wait("a low lag", lambda: recovered_at(heartbeat.samples, since_s, calm_s), GIVE_UP_S, every_s=0.25)
 
 
-def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, random: Random) -> list[str]:
+def disturb(job: Job, load: Load, kinds: Sequence[str], seconds: float, pause_s: float, random: Random) -> list[str]:
     """Cause faults, one after the other, and print the recoveries. Return those that were too slow."""
     recoveries: list[Recovery] = []
     with Heartbeat(job.servers) as heartbeat, Observer(job) as observer:
         first_s = wait_low(job, heartbeat, time.monotonic(), 0)
         say("the first heartbeat has arrived")
-        for kind, copying in schedule(job, kinds, seconds, random):
+        for kind, copying in schedule(job, kinds, seconds, pause_s, random):
             if (hit := FAULTS[kind](job, random)) is None:
                 continue
             job.wait(f"a restart after the fault {kind}", hit.is_over, GIVE_UP_S, every_s=0.25)
@@ -120,6 +122,7 @@ def verify(job: Job, rows: int) -> list[str]:
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--rows", default=10_000_000, type=click.IntRange(100), help="Rows of the large table.")
 @click.option("--seconds", default=300.0, help="How long faults continue after the copy.")
+@click.option("--pause", default=10.0, help="Mean seconds between two faults during the copy, so that it advances.")
 @click.option("--rate", default=500, type=click.IntRange(1), help="Small transactions per second.")
 @click.option("--seed", default=lambda: random.randrange(10**6), type=int, help="Seed of the load and the faults.")
 @click.option("--server", default="mariadb", type=click.Choice(["mariadb", "mysql"]))
@@ -132,6 +135,7 @@ def verify(job: Job, rows: int) -> list[str]:
 def main(
     rows: int,
     seconds: float,
+    pause: float,
     rate: int,
     seed: int,
     server: str,
@@ -158,7 +162,7 @@ def main(
         try:
             load_started_s = time.monotonic()
             with load:
-                problems = disturb(job, load, only or list(FAULTS), seconds, Random(seed))
+                problems = disturb(job, load, only or list(FAULTS), seconds, pause, Random(seed))
             done = load.committed
             console.print(
                 f"load: {done.total() / (time.monotonic() - load_started_s):.0f} transactions/s including outages; "

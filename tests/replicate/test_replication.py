@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.harness import eventually
-from tests.mysql import require_server
+from tests.mysql import MYSQL_ROOT, require_server
 from tests.replicate.in_threads import Replication
 from tests.replicate.servers import Servers, start_servers
 from tiflow.job_types.replicate import chunks, follower

@@ -217,7 +217,8 @@ class TableChecks:
                     yield Flaw("character_set", problem, f"Change it to {old.charset} or utf8mb4.")
                 elif name in mapping.key and old.collation != new.collation:
                     problem = f"the key {name} of {shown} has {new.collation}, but that of the source {old.collation}"
-                    merges = new.collation.endswith("_ci") and not old.collation.endswith("_ci")
+                    has_case = bool(old.collation or "binary" in old.type) and not old.collation.endswith("_ci")
+                    merges = has_case and new.collation.endswith("_ci")
                     yield Flaw("character_set", problem, "Different keys may be equal there; use the same.", merges)
 
     def _is_filled(self, name: Name) -> bool:
