@@ -19,4 +19,5 @@ TIFLOW_TEST_SLOWDOWN=${TIFLOW_TEST_SLOWDOWN:-2} "$python" -m pytest -q "$@" </de
     tests/cluster/test_rest.py::test_a_job_is_submitted_read_retried_and_deleted \
     'tests/cluster/test_rest.py::test_old_callers_work_until_a_proof_is_required[True]' \
     tests/cluster/test_jobs.py::test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks \
+    tests/replicate/test_replication.py::test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked \
     tests/cluster/test_failover.py::test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once
