@@ -147,7 +147,7 @@ def test_every_message_is_received_whatever_fails(data: st.DataObject, seed: int
         ) as job:
             for _ in range(data.draw(st.integers(0, 6))):
                 await asyncio.sleep(data.draw(st.floats(0, 4)))
-                if job.state != "Running" or not job.workers:
+                if job.state != "Running" or len(job.workers) < 2:
                     break
                 what = data.draw(st.sampled_from(["worker", "executor", "drain", "pause", "master"]))
                 victim = job.worker(data.draw(st.sampled_from(["part-0", "part-1"])))
