@@ -37,7 +37,7 @@ class Rate:
 
 class _ThreadWorker(Worker):
     #: A frozen worker holds locks in the target until its successor ends its connections.
-    heartbeat_timeout_s = 5.0
+    heartbeat_timeout_s = 3.5
 
     async def on_start(self) -> None:
         self.settings = Config.of(self.config["job"])
