@@ -276,7 +276,8 @@ def test_every_example_runs(cluster: Cluster, example: str):
 
 def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Cluster]):
     cluster = new_cluster(masters=1, executors=1, slots=10)
-    jobs = [cluster.client().submit(load_job(str(path))) for path in WITH_JOB_MASTERS]
+    paths = [path for path in WITH_JOB_MASTERS if path.stem != "replicate"]  # it needs databases, and never ends
+    jobs = [cluster.client().submit(load_job(str(path))) for path in paths]
 
     assert len(jobs) >= 2
     assert [job.wait(timeout_s=120).state for job in jobs] == ["Finished"] * len(jobs)

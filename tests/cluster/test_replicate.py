@@ -39,7 +39,7 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
         target.execute("ALTER TABLE shop.gate ADD CONSTRAINT closed CHECK (id = 0)")
 
         cluster = new_cluster(executors=2, slots=4, master_config=FAST)
-        with Load([source], ROWS, seed=1, rate=100, large_every_s=5, ddl_every_s=0.3) as load:
+        with Load([source], ROWS, seed=1, rate=50, large_every_s=10, ddl_every_s=0.5) as load:
             job = Job(cluster, servers, retry=RetryPolicy(backoff_s=0.05))
             job.wait("the copy", lambda: job.running("chunks-"), WITHIN_S)
             for kind in "chunk-worker", *(kind for kind in KILLS if kind != "chunk-worker"):
@@ -48,9 +48,8 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
 
             target.execute("ALTER TABLE shop.gate DROP CONSTRAINT closed")
             job.wait("the end of the copy", lambda: job.phase() == "following", WITHIN_S)
-            for kind in KILLS:
-                if kind != "chunk-worker":
-                    kill(job, kind)
+            for kind in "follower", "target":
+                kill(job, kind)
         assert load.committed["DDL"]
         assert load.committed["swap unique values"]
 

@@ -62,6 +62,7 @@ WRITES = {
     "HoldCluster",
     "PauseJob",
     "PauseSchedule",
+    "PostToMember",
     "PutCheckpoint",
     "RaftSnapshot",
     "RaftTransfer",

@@ -4,10 +4,10 @@ All changes of a key go to the same lane, and only their net effect is written: 
 that remain. So values of a unique index may change places within a batch.
 """
 
+from _socket import AF_INET, AF_INET6, inet_ntop  # pysyncobj replaces that of `socket` by one for Windows
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
-from socket import AF_INET, AF_INET6, inet_ntop
 from typing import Literal, TypeAlias
 from uuid import UUID
 from zlib import crc32
