@@ -12,6 +12,7 @@ from tests.replicate.servers import Servers, start_servers
 from tiflow.job_types.replicate import chunks, follower
 from tiflow.job_types.replicate.database import Database, SqlError
 from tiflow.job_types.replicate.prechecks import run_prechecks
+from tiflow.job_types.replicate.ranges import Side
 from tiflow.job_types.replicate.servers import Servers as Connections
 from tiflow.job_types.replicate.state import State
 
@@ -89,8 +90,9 @@ def test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked(job: Repl
     assert job.check()["different"] == 0
 
 
-def test_rows_that_change_between_the_read_and_the_write_of_their_chunk_are_not_brought_back(job, monkeypatch):
-    job.source.run("CREATE TABLE t (k VARCHAR(9) PRIMARY KEY, u INT UNIQUE)")
+@pytest.mark.parametrize("index", ["", "UNIQUE"])
+def test_rows_that_change_while_their_chunk_is_copied_are_not_brought_back(job, monkeypatch, index: str):
+    job.source.run(f"CREATE TABLE t (k VARCHAR(9) PRIMARY KEY, u INT {index})")
     fill(job, "t", "CHAR(96 + n), n", 6)
 
     def change() -> None:
@@ -275,13 +277,15 @@ def test_a_check_does_not_take_changes_on_their_way_for_differences(job: Replica
     job.source.run("CREATE TABLE t (id INT PRIMARY KEY, v INT); INSERT INTO t VALUES (1, 0), (2, 0)")
     job.start()
     job.wait()
-    original = Connections.wait_for_followers
+    original = Side.listing
 
-    def change_first(self: Connections, shards: Any) -> None:
-        job.source.run("UPDATE t SET v = v + 1 WHERE id = 1; INSERT INTO t SELECT MAX(id) + 1, 0 FROM t")
-        original(self, shards)
+    def change_first(self: Side, *arguments: Any) -> str:
+        if isinstance(self.database, State):  # the target is newer than what was read in the source
+            job.source.run("UPDATE t SET v = v + 1 WHERE id = 1; INSERT INTO t SELECT MAX(id) + 1, 0 FROM t")
+            job.wait(copied=False)
+        return original(self, *arguments)
 
-    monkeypatch.setattr(Connections, "wait_for_followers", change_first)
+    monkeypatch.setattr(Side, "listing", change_first)
     job.target.run("UPDATE d.t SET v = 9 WHERE id = 2")
     assert job.check(repair=True)["tables"][0]["keys"] == ["id = 2: different"]
     job.assert_equal()

@@ -84,6 +84,8 @@ def test_the_lanes_of_a_batch_give_the_rows_of_the_source_in_any_order(edits, st
             "filters.f.events = 'drop'",
         ),
         ({"target-database": {"user": "u", "password": 123456}}, "target-database.password"),
+        ({"target-database": {"user": "u", "host": "a..b"}}, "host = 'a..b': must be only a name"),
+        ({"target-database": {"user": "u", "host": "mysql://u:123456@db:3306"}}, "host = 'db:3306'"),
         ({"target-database": "mysql://u:123456@host"}, "target-database"),
     ],
 )

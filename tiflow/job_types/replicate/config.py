@@ -27,6 +27,7 @@ CHECKING_ITEMS = (
 )
 
 _is_name = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,39}").fullmatch
+_is_host = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?|[0-9a-fA-F]*:[0-9a-fA-F]*:[\w:.%]*", re.ASCII).fullmatch
 
 
 class _Table(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -230,6 +231,9 @@ def _general_mistakes(config: Config) -> Iterator[str]:
         if item not in (*CHECKING_ITEMS, "all"):
             yield f"ignore-checking-items = {item!r:.80}: must be all or one of {', '.join(CHECKING_ITEMS)}"
     for server in (config.target_database, *(source.server for source in config.mysql_instances)):
+        if not _is_host(server.host):
+            shown = server.host.rpartition("@")[2]  # a URL may have a password
+            yield f"host = {shown!r:.80}: must be only a name or an address; the port has its own key"
         if server.password and server.password_env:
             yield f"{server}: has both password and password-env; remove one"
 
