@@ -125,6 +125,21 @@ def require_auth() -> None:
         echo("each caller now needs a token or a certificate with a role")
 
 
+@cluster.command("close-joining")
+def close_joining() -> None:
+    """Require a token from every executor that joins from now on.
+
+    A new cluster with [security] open-join lets executors join without a token for an hour. This command ends that
+    hour early, and cannot be undone. Executors that have joined stay; `tiflow cert revoke NAME` removes one.
+
+    \b
+    Example: tiflow cluster close-joining
+    """
+    connect().close_joining()
+    if not print_data({"joining": "closed"}):
+        echo("joining is closed: new executors need a token from `tiflow executor token`")
+
+
 cluster.add_command(restore)
 
 

@@ -87,10 +87,14 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
                 del table[key]
         if is_new:  # errors then name the option, and not a key that the file does not have
             check_context(name, msgspec.convert(table.unwrap(), Context), "--")
+    from tiflow.security.tokens import ClientToken
+
     saved = read_config()
     info = _info(saved, name)
     is_local = all(is_loopback(one.rpartition(":")[0].strip("[]")) for one in info.master_addrs)
-    if not (info.ca_path or is_local) and (info.token_id or info.token_file):
+    context = saved.contexts[name]
+    names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
+    if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):
         echo("warning: a token is sent to other machines only with TLS; set --ca-path", err=True)
     if not print_data(info):
         echo(f"{'created' if is_new else 'changed'} context {name}")

@@ -32,6 +32,11 @@ from tiflow.startup import importing
 @click.option("--ca-path", metavar="FILE", help="CA certificate of the cluster (PEM); not needed with a token.")
 @click.option("--cert-path", metavar="FILE", help="Certificate of this process (PEM).")
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
+@click.option(
+    "--open-join/--no-open-join",
+    default=None,
+    help="For demonstrations: join without a token, and trust the first certificate of a master. Default: no.",
+)
 @click.option("--insecure", is_flag=True, default=None, help="Serve other machines without TLS.")
 @click.pass_context
 def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> int:

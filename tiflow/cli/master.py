@@ -49,6 +49,11 @@ from tiflow.startup import importing
     multiple=True,
     help="Accept the token in FILE; may be repeated. See `tiflow token generate`.",
 )
+@click.option(
+    "--open-join/--no-open-join",
+    default=None,
+    help="For demonstrations: let peers and executors join without a token in the first hour. Default: no.",
+)
 @click.option("--insecure", is_flag=True, default=None, help="Use no TLS, and let every caller do anything.")
 @click.option(
     "--restore-from-metadata",

@@ -10,13 +10,14 @@ from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.marks import echo_parts, has_symbols, mark
 from tiflow.cli.outage import known_at_ms
-from tiflow.cli.output import echo, is_live, is_wide, print_data, span, when
+from tiflow.cli.output import echo, is_live, is_wide, iso_time, print_data, span, when
 from tiflow.spec.health import leader_of, role_of
 
 if TYPE_CHECKING:
-    from tiflow.spec.overview import Alert, ClusterOverview, Throughput
+    from tiflow.spec.overview import Alert, ClusterOverview, OpenJoinInfo, Throughput
 
 ALERTS_MAX = 6  #: so that the output fits 24 lines
+JOINED_MAX = 5
 BARS, CHART_COLUMNS = "▁▂▃▄▅▆▇█", 15
 JOB_STATES = ("Running", "Created", "Pausing", "Paused", "Canceling", "Failed", "Canceled", "Finished")
 
@@ -46,6 +47,8 @@ def status() -> int:
         _show_alerts(overview.alerts)
         echo()
         _show_masters(overview)
+        if overview.open_join is not None:
+            _show_joining(overview.open_join)
         _show_work(overview)
     return 1 if "critical" in levels else 0
 
@@ -82,6 +85,23 @@ def _show_masters(overview: "ClusterOverview") -> None:
             level = "warning"
         parts += [mark(level), f"{master.name} {role}   "]
     _field("Masters", *parts)
+
+
+def _show_joining(info: "OpenJoinInfo") -> None:
+    if info.closed:
+        _field("Joining", f"needs a token, because {info.closed}")
+    else:
+        _field("Joining", f"is open, and closes {_moment(info.until_ms)}")
+    shown = info.joined if is_wide() else info.joined[:JOINED_MAX]
+    for joiner in shown:
+        _field("", f"{joiner} joined without a token")
+    if hidden := len(info.joined) - len(shown):
+        _field("", f"and {hidden} more: ", ("tiflow status -o wide", "bold"))
+
+
+def _moment(at_ms: int) -> str:
+    relative, absolute = when(at_ms), iso_time(at_ms)
+    return f"at {absolute}" if relative == absolute else f"{relative}, at {absolute}"
 
 
 def _show_work(overview: "ClusterOverview") -> None:

@@ -96,7 +96,8 @@ class Client(JobMethods):
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         token: A token from `tiflow token create`. Default without a certificate: TIFLOW_TOKEN, the file
             TIFLOW_TOKEN_FILE, which is set in every task, or ~/.config/tiflow/tokens/HOST:PORT. It is not pickled.
-        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH.
+        ca_path: PEM file with the certificate authority of a cluster with TLS. Default: TIFLOW_CA_PATH, or the
+            authority whose fingerprint is in the token.
         cert_path: PEM file with the client's certificate. Default: TIFLOW_CERT_PATH.
         key_path: PEM file with the private key of the certificate. Default: TIFLOW_KEY_PATH.
 

@@ -45,6 +45,10 @@ class ClusterMethods:
         """
         return self._masters.call(api.RevokeCertificates(name))
 
+    def close_joining(self) -> None:
+        """End the hour in which executors can join a new cluster without a token. This cannot be undone."""
+        self._masters.call(api.CloseJoining())
+
     def require_auth(self) -> None:
         """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then.
 

@@ -25,6 +25,8 @@ class Tokens:
     def create(self, name: str, role: str, *, projects: Sequence[str] = (), ttl_s: float | None = None) -> str:
         """Return a new token. It cannot be read again, because the masters get only a digest of it.
 
+        With TLS, the token carries the fingerprint of the CA, so its holder needs no `ca_path`.
+
         Args:
             name: Name of its user, for the history of jobs and the audit log.
             role: viewer, submitter, operator, admin, or metrics.
@@ -44,14 +46,13 @@ class Tokens:
         Raises:
             FailedPrecondition: The masters sign no certificates.
         """
-        authority = self._masters.call(api.GetAuthority())
-        return f"{self._create('tj', name, JOIN, (), ttl_s)}_{authority}"
+        return self._create("tj", name, JOIN, (), ttl_s)
 
     def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl_s: float | None) -> str:
         check_type("ttl_s", ttl_s, float | None)
         if ttl_s is not None and not 1 <= ttl_s <= api.TTL_MS_MAX / 1_000:
             raise InvalidArgument(f"ttl_s = {ttl_s}: must be between 1 and {api.TTL_MS_MAX // 1_000}, or None")
-        token = new_token(prefix)
+        token = new_token(self._masters.call(api.GetAuthority()), prefix=prefix)
         self._masters.call(api.CreateToken(*parse(token), name, role, projects, round((ttl_s or 0) * 1_000)))
         return token
 

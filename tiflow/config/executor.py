@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from tiflow.config.executor_groups import SLOTS_MAX
 from tiflow.config.packages import PackagesConfig, check_packages
 from tiflow.config.security import (
+    OWN_TLS,
     ExecutorSecurity,
     SecretsConfig,
     check_executor_security,
@@ -31,7 +32,9 @@ from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
 from tiflow.toml import Where
 from tiflow.values import (
+    is_loopback,
     normal_address,
+    parse_address,
     parse_bytes,
     parse_duration_ms,
     parse_pairs,
@@ -157,6 +160,19 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
         return re.sub(r"[:\[\]]+", "-", self.advertise_addr or self.addr).strip("-")
 
     @property
+    def joins(self) -> bool:
+        """Whether the masters sign its certificate. An executor that is not confined to its machine needs one."""
+        security = self.security
+        if security.cert_path or security.key_path or security.insecure:
+            return False
+        if security.token_file or security.open_join or security.ca_path or security.cert_allowed_cn:
+            return True
+        if os.path.exists(f"{self.data_dir}/{OWN_TLS}/executor.pem"):
+            return True
+        addresses = filter(None, (self.addr, self.http_addr, *self.join))
+        return not all(is_loopback(parse_address(address, "addr")[0]) for address in addresses)
+
+    @property
     def drain_timeout_s(self) -> float:
         return parse_duration_ms(self.drain_timeout, "drain-timeout", 0, YEAR_MS) / 1_000
 
@@ -219,7 +235,7 @@ def check_executor(config: ExecutorConfig, where: Where = str) -> ExecutorConfig
     _check_tasks(config, where)
     check_packages(config.packages, where)
     http_addr = normal_address(config.http_addr, where("http-addr")) if config.http_addr else ""
-    check_executor_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, join, where)
+    check_executor_security(config.security, where)
     check_log(config.log, where)
     return replace(config, http_addr=http_addr)
 

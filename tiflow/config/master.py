@@ -210,7 +210,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
     name = _check_name(config.name or advertise_addr, where)
     peers = tuple(normal_address(peer, where("raft.peers")) for peer in config.raft.peers)
     _check_peers(peers, advertise_addr, where)
-    check_master_security(config.security, {"addr": addr, "http-addr": http_addr}, peers, where)
+    check_master_security(config.security, config.data_dir, {"addr": addr, "http-addr": http_addr}, peers, where)
     check_log(config.log, where)
     if config.results.store:  # masters do not open it, so they need no package for its protocol
         check_is_url(config.results.store, where("results.store"))

@@ -12,7 +12,7 @@ from tiflow.spec.rules import check_id
 from tiflow.toml import Where
 from tiflow.values import is_loopback, parse_address, parse_duration_ms
 
-JOINED = "tls"  #: directory of the key and the certificates, in the data directory of an executor that has joined
+OWN_TLS = "tls"  #: in a data directory: the keys and certificates that a process has created or received
 _CERT_TTL_MS = 1_000, 366 * 86_400_000
 
 
@@ -23,6 +23,8 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     #: common names of certificates that are accepted; empty: all that the CA has signed
     cert_allowed_cn: tuple[str, ...] = ()
     insecure: bool = False  #: whether every caller may do anything, without TLS; logged as a warning
+    #: whether masters and executors join without a token in the first hour of a new cluster; for demonstrations
+    open_join: bool = False
 
 
 class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -43,17 +45,19 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     executor_cert_ttl: str = "24h"  #: validity of the certificates of executors that have joined with a token
 
     @property
+    def opens_join(self) -> bool:
+        """Whether `open_join` has an effect. It needs masters that sign certificates."""
+        signs = self.ca_key_path or not self.ca_path
+        return bool(self.open_join and signs and not self.insecure)
+
+    @property
     def executor_cert_ttl_ms(self) -> int:
         return parse_duration_ms(self.executor_cert_ttl, "security.executor-cert-ttl", *_CERT_TTL_MS)
 
 
 class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
-    token_file: str = ""  #: file with a join token, for which the masters sign a key of this executor
-
-    def joins(self, data_dir: str) -> bool:
-        """Whether its certificate comes from the masters."""
-        has_joined = os.path.exists(f"{data_dir}/{JOINED}/executor.pem")
-        return not (self.cert_path or self.key_path or self.insecure) and bool(self.token_file or has_joined)
+    #: file with a join token, for which the masters sign a key of this executor; "": join-token in the data directory
+    token_file: str = ""
 
 
 class AuditConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -66,13 +70,19 @@ class SecretsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_un
     files: tuple[Annotated[str, Meta(pattern="^/")], ...] = ()
 
 
+def has_own_authority(data_dir: str) -> bool:
+    """Whether a master has a CA and its key in its data directory."""
+    return all(os.path.exists(f"{data_dir}/{OWN_TLS}/{name}") for name in ("ca.pem", "ca-key.pem"))
+
+
 def check_master_security(
-    security: MasterSecurity, addresses: Mapping[str, str], peers: Sequence[str], where: Where
+    security: MasterSecurity, data_dir: str, addresses: Mapping[str, str], peers: Sequence[str], where: Where
 ) -> None:
     signs = {"ca-key-path": security.ca_key_path} if security.ca_key_path else {}
     own = _own_files(security) if security.cert_path or security.key_path or not signs else {}
     _check_files(security, {"ca-path": security.ca_path, **signs, **own}, where)
-    if len(peers) > 1:  # a single master creates its own CA
+    # a single master creates its own CA
+    if len(peers) > 1 and not (security.opens_join or has_own_authority(data_dir)):
         remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
         for named in (addresses, *({"raft.peers": peer} for peer in peers)):
             _check_local(security, named, remedy, where)
@@ -89,10 +99,8 @@ def check_master_security(
             raise InvalidArgument(f"{where('security.tokens')}: {error}") from None
 
 
-def check_executor_security(
-    security: ExecutorSecurity, data_dir: str, addresses: Mapping[str, str], masters: Sequence[str], where: Where
-) -> None:
-    if security.joins(data_dir):
+def check_executor_security(security: ExecutorSecurity, where: Where) -> None:
+    if not (security.cert_path or security.key_path or security.insecure):
         return
     if security.token_file:
         raise InvalidArgument(
@@ -100,9 +108,6 @@ def check_executor_security(
             "insecure; remove it, or them"
         )
     _check_files(security, {"ca-path": security.ca_path, **_own_files(security)}, where)
-    remedy = "save the output of `tiflow executor token --name NAME` in a file, and add --token-file FILE"
-    for named in (addresses, *({"join": master} for master in masters)):
-        _check_local(security, named, remedy, where)
 
 
 def _own_files(security: SecurityConfig) -> dict[str, str]:

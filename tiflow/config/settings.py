@@ -33,6 +33,7 @@ SHARED_OVERRIDES = {
     "log_level": "log.level",
     "log_file": "log.file",
     "insecure": "security.insecure",
+    "open_join": "security.open-join",
     "ca_path": "security.ca-path",
     "cert_path": "security.cert-path",
     "key_path": "security.key-path",

@@ -74,7 +74,7 @@ def set_up(
     needed = (sys.prefix, sys.base_prefix, os.path.dirname(tiflow.__file__), "/tmp", "/var/tmp", "/etc", "/usr")
     security, user_settings = config.security, str(config_dir())
     # without TLS, the processes of a user recognize each other by a key in that directory
-    has_local_key = not (security.insecure or security.cert_path or security.joins(data_dir))
+    has_local_key = not (security.insecure or security.cert_path or config.joins)
     keys = (security.key_path, security.token_file, user_settings * has_local_key)
     hidden = _real(data_dir, *_in_reach(keys, user), *config.sandbox.hide)
     wish = Wish(

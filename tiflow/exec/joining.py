@@ -1,4 +1,4 @@
-"""The certificate of an executor that joins with a token. Its key never leaves its data directory."""
+"""The certificate of an executor that the masters sign. Its key never leaves its data directory."""
 
 import asyncio
 import time
@@ -10,16 +10,16 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.config.executor import ExecutorConfig
-from tiflow.config.security import JOINED
+from tiflow.config.security import OWN_TLS
 from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.certificates import public_key_of
+from tiflow.rpc.certificates import hosts_of, is_signed_by, public_key_of
 from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.tls import Tls, fetch_authority
+from tiflow.rpc.tls import Tls, covers, trust_on_first_use
 from tiflow.security import tokens
 from tiflow.security.files import write_file
 from tiflow.security.principal import EXECUTOR
-from tiflow.values import parse_address
+from tiflow.values import format_address, parse_address
 
 CALL_S = 3.0
 CHECK_S = 2.0  #: interval at which the need of a new certificate is checked
@@ -29,25 +29,39 @@ RENEWALS = 24  #: per validity, so that an executor can be down for nearly all o
 log = structlog.get_logger()
 
 
+class _NeedsToken(Unauthenticated):
+    """The masters would accept this executor only with a token, and it has none."""
+
+
 class Enrollment:
     """Gets and renews the certificate."""
 
     def __init__(self, config: ExecutorConfig, data_dir: str) -> None:
         self._config, self._security = config, config.security
-        self._host = parse_address(config.advertise_addr, "advertise-addr")[0]
-        own = Path(data_dir, JOINED)
+        self._host, self._port = parse_address(config.advertise_addr, "advertise-addr")
+        self._token_file = Path(self._security.token_file or f"{data_dir}/join-token")
+        own = Path(data_dir, OWN_TLS)
         own.mkdir(exist_ok=True)
         own.chmod(0o711)  # tasks read the CA
         self._ca = own / "ca.pem"
         paths = self._security.ca_path or str(self._ca), str(own / "executor.pem"), str(own / "executor-key.pem")
         self._tls = Tls(*paths, self._security.cert_allowed_cn)
 
+    @property
+    def address(self) -> str:
+        """The address to advertise, for which the certificate is valid."""
+        return format_address(self._host, self._port)
+
     def wait(self) -> Tls:
-        """Return a valid certificate, as soon as a master answers if there is none. Raises Rejected, OSError."""
+        """Return a valid certificate. Without one, wait for a master and a token. Raises Rejected, OSError."""
         while not self._fits():
             try:
                 self._obtain(list(self._config.join))
+                self._adopt_host()
                 self._tls.check_process(EXECUTOR, self._host)
+            except _NeedsToken as error:
+                self._ask_for_token(str(error))
+                time.sleep(CHECK_S)
             except (Unavailable, OutcomeUnknown) as error:
                 log.warning("join_waits", throttle="join", reason=str(error))
                 time.sleep(CHECK_S / 4)
@@ -67,12 +81,57 @@ class Enrollment:
             await asyncio.sleep(pause_s)
             is_cut_off, was_connected = not (was_connected or is_connected()), is_connected()
             try:
-                if self._is_due() or (is_cut_off and self._security.token_file):
+                if self._is_due() or (is_cut_off and self._has_token()):
                     await asyncio.to_thread(self._obtain, masters())
+                elif is_cut_off:
+                    await asyncio.to_thread(self._check_authority, masters())
                 pause_s = CHECK_S
             except (TiflowError, OSError) as error:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    def _ask_for_token(self, reason: str) -> None:
+        log.warning(
+            "token_needed",
+            throttle="token",
+            reason=f"{reason}; run this command on the machine of a master, and save its output on this machine",
+            command=f"tiflow executor token --name {self._name()}",
+            save_as=str(self._token_file.absolute()),
+        )
+
+    def _name(self) -> str:
+        """Return the name under which this executor would join. A token may have another one."""
+        if self._config.name:
+            return self._config.name
+        with suppress(InvalidArgument):
+            return self._tls.own()[1].name
+        return self._config.address_name
+
+    def _adopt_host(self) -> None:
+        """Follow the masters if they have signed for another host, because the advertised one is a master's."""
+        hosts = hosts_of(Path(self._tls.cert_path))
+        if not any(covers(host, self._host) for host in hosts):
+            self._host = hosts[0]
+            reason = f"advertise-addr = {self._config.advertise_addr}: is on another machine, which runs a master"
+            log.warning("advertise_addr_replaced", reason=reason, advertise_addr=self.address)
+
+    def _check_authority(self, masters: list[str]) -> None:
+        """Warn if the masters have another CA than the one that this executor has joined with."""
+        with suppress(Unavailable):
+            shown = trust_on_first_use(masters).ca_pem
+            if not is_signed_by(Path(self._tls.cert_path), shown):
+                reason = (
+                    "the masters have another CA than when this executor joined; if the cluster was created anew, "
+                    f"stop this executor, delete {self._config.data_dir}, and start it again"
+                )
+                log.warning("other_cluster", throttle="other_cluster", reason=reason)
+
+    def _has_token(self) -> bool:
+        """Whether the file has content. A shell creates it before the command that fills it has run."""
+        try:
+            return self._token_file.stat().st_size > 0 or not self._token_file.is_file()
+        except FileNotFoundError:
+            return False
 
     def _fits(self) -> bool:
         with suppress(InvalidArgument):
@@ -91,50 +150,46 @@ class Enrollment:
         return True
 
     def _obtain(self, masters: list[str]) -> None:
-        """Ask with the current certificate, or else with the token."""
+        """Ask with the current certificate, or else with the token, or else without a proof."""
         try:
             self._tls.check()
-            self._request(masters, self._tls, "")
+            self._request(MasterChannel(masters, CALL_S, tls=self._tls), self._config.name, "certificate_obtained")
         except TiflowError as error:
-            if self._security.token_file:
-                token = tokens.read_token(self._security.token_file, "token-file")
-                self._request(masters, Tls(self._security.ca_path or self._pin(masters, token)), token)
-            elif isinstance(error, InvalidArgument):
-                raise Unauthenticated(
-                    f"{error}; or join again, with --token-file and `tiflow executor token`"
-                ) from None
-            else:
+            if self._has_token():
+                self._join_with_token(masters)
+            elif Path(self._tls.cert_path).exists():
+                if isinstance(error, InvalidArgument | Unauthenticated):
+                    raise _NeedsToken(str(error)) from None
                 raise
+            elif self._security.open_join:
+                self._join_without_token(masters)
+            else:
+                raise _NeedsToken("an executor that is reachable from other machines needs a token") from None
 
-    def _request(self, masters: list[str], tls: Tls, token: str) -> None:
-        request = api.IssueCertificate(self._config.name, self._host, public_key_of(Path(self._tls.key_path)))
-        with MasterChannel(masters, CALL_S, tls=tls, token=token) as channel:
+    def _join_with_token(self, masters: list[str]) -> None:
+        token = tokens.read_token(str(self._token_file), "token-file")
+        tls = None
+        if self._security.ca_path:
+            tls = Tls(self._security.ca_path)
+        elif not tokens.authority_of(token):
+            raise InvalidArgument(
+                f"token-file = {self._token_file}: does not name the CA of the cluster; use a token from "
+                "`tiflow executor token`, or set ca-path"
+            )
+        self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
+
+    def _join_without_token(self, masters: list[str]) -> None:
+        tls = Tls(self._security.ca_path) if self._security.ca_path else trust_on_first_use(masters)
+        try:
+            self._request(MasterChannel(masters, CALL_S, tls=tls, anonymous=True), self._name(), "executor_joined")
+        except Unauthenticated as error:
+            raise _NeedsToken(str(error)) from None
+
+    def _request(self, channel: MasterChannel, name: str, event: str) -> None:
+        request = api.IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
+        with channel:
             authorities, certificate = channel.call(request)
         write_file(self._ca, authorities, mode=0o644)
         write_file(Path(self._tls.cert_path), certificate, mode=0o644)
         name = replace(self._tls).own()[1].name  # of the new file, which may not be in use yet
-        log.info("executor_joined" if token else "certificate_obtained", name=name)
-
-    def _pin(self, masters: list[str], token: str) -> str:
-        """Return the path of the CA that the token names. The token is sent only to a master of this CA."""
-        if not (digest := tokens.authority_of(token)):
-            raise InvalidArgument(
-                f"token-file = {self._security.token_file}: does not name the CA of the cluster; use a token from "
-                "`tiflow executor token`, or set ca-path"
-            )
-        silent = []
-        for address in masters:
-            try:
-                authority = fetch_authority(address, digest)
-            except OSError as error:
-                silent.append(f"{address}: {error.strerror or error}")
-                continue
-            if authority is not None:
-                write_file(path := self._ca.with_name("pinned-ca.pem"), authority)
-                return str(path)
-        if len(silent) == len(masters):
-            raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
-        raise Unauthenticated(
-            f"{', '.join(masters)}: does not have the CA that the token names; check --join, or create the token in "
-            "that cluster"
-        )
+        log.info(event, name=name)

@@ -91,6 +91,8 @@ def _run(config: ExecutorConfig, config_path: str) -> int:
             logging_setup.capture_grpc()
             tls, enrollment = _tls(config, data_dir)
             config = replace(config, name=_name(config, tls))
+            if enrollment is not None:
+                config = replace(config, advertise_addr=enrollment.address)
             eventloop.run(_serve(config, settings, uid, guardian, restart, sandbox, cgroup_mode, tls, enrollment))
             guardian.set_final_report("")  # the leader knows that this executor has stopped
         finally:
@@ -356,7 +358,7 @@ def _tls(config: ExecutorConfig, data_dir: str) -> tuple["Tls | None", "Enrollme
     from tiflow.rpc.tls import Tls
 
     security = config.security
-    if security.joins(data_dir):
+    if config.joins:
         from tiflow.exec.joining import Enrollment
 
         enrollment = Enrollment(config, data_dir)

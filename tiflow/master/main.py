@@ -22,6 +22,7 @@ from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master import interpreter
+from tiflow.master.access import founding
 from tiflow.master.access.audit import Audit, AuditService
 from tiflow.master.access.audit_files import AuditFiles
 from tiflow.master.access.authentication import Authenticator
@@ -29,6 +30,7 @@ from tiflow.master.access.gate import Gate
 from tiflow.master.access.identity import Identity
 from tiflow.master.access.joining import JoinService
 from tiflow.master.access.limits import Limits
+from tiflow.master.access.open_join import OpenJoinService
 from tiflow.master.access.secret_keys import SecretKeys
 from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
@@ -51,6 +53,7 @@ from tiflow.master.leader import Leader
 from tiflow.master.metadata import metadata_url
 from tiflow.master.monitoring.service import Monitoring
 from tiflow.master.overview import OverviewService
+from tiflow.master.peers_change import check_same_peers
 from tiflow.master.proposer import Proposer
 from tiflow.master.read_relay import ReadRelay
 from tiflow.master.relay import Relay
@@ -78,6 +81,7 @@ from tiflow.rpc.channels import Channels
 from tiflow.rpc.tls import add_port
 from tiflow.sched.commands import FORMAT, MarkState
 from tiflow.sched.machine import Machine
+from tiflow.spec.health import alone_warning
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.store import Store
@@ -128,6 +132,8 @@ class _Master:
         self.machine = Machine()
         self.members = _members(config)
         prepare_data_dir(config.data_dir)
+        check_same_peers(config)
+        first_start = founding.prepare(config)
         self.identity = Identity(config)
         self.tls, self.credentials = self.identity.tls, self.identity.credentials
         self.channels = Channels(self.credentials)
@@ -149,6 +155,8 @@ class _Master:
             self.tls,
             [member.address for member in self.members],
         )
+        self.open_join = OpenJoinService(config, first_start, self.identity, self.raft, self.machine, self.proposer)
+        self.gate.is_joining_open = self.open_join.is_open
         self.name = raft_config.name
         self.service = Service(self.name, self.raft, self.machine, self.proposer, config.job_backoff.policy())
         keys = SecretKeys(Path(config.data_dir, "secret-keys"), others, self.channels)
@@ -193,6 +201,8 @@ class _Master:
         if self.config.executor_groups and not self.config.results.store:
             reason = "a task runs again if its executor is scaled in before a large result is read; set results.store"
             log.warning("results_not_shared", reason=reason)
+        if alone := alone_warning([member.address for member in self.members]):
+            log.warning("not_highly_available", reason=alone)
         if self.restore and not self.config.metadata.url:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         if self.config.security.insecure:
@@ -233,6 +243,7 @@ class _Master:
                 asyncio.create_task(work(self.api)) for work in (self.access.watch_callers, self.access.keep_files)
             )
             background += map(asyncio.create_task, (self.raft.watch_address(), self.secrets.run(), self.holder.run()))
+            background.append(asyncio.create_task(self.open_join.run()))
             background.append(asyncio.create_task(interpreter.collect_garbage()))
             stack.push_async_callback(_cancel, *background)
             log.info(
@@ -292,6 +303,7 @@ class _Master:
                 if any(not history.id for history in self.machine.state.histories):
                     await self.proposer.propose_internal(MarkState())
                 await self.storage.decide()
+                await self.open_join.decide()
                 await self.secrets.fetch_keys()
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("leadership_ended", term=term, reason=str(error))
@@ -394,6 +406,7 @@ class _Master:
             self.monitoring.activity,
             self.clock.own.now_ms,
             self.storage.status,
+            self.open_join.info,
         )
         api = self.api = Api(
             self.config.name,
@@ -402,6 +415,7 @@ class _Master:
             gate,
             Limits(self.config.security.project_share),
             self.access,
+            self.open_join,
             tickets,
             self.secrets,
             AuditService(self.audit, self.config.advertise_addr, [one.address for one in others], self.channels),

@@ -22,7 +22,7 @@ from tiflow.sched.state import State
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
-from tiflow.spec.overview import Overview, Problem
+from tiflow.spec.overview import OpenJoinInfo, Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
@@ -41,12 +41,14 @@ class OverviewService:
         activity: Activity,
         wall_ms: Callable[[], int],
         metadata: Callable[[], dict[str, Any]],
+        open_join: Callable[[], OpenJoinInfo | None],
     ) -> None:
         self._jobs = jobs
         self._failed = failed
         self._activity = activity
         self._wall_ms = wall_ms
         self._metadata = metadata
+        self._open_join = open_join
 
     async def get_overview(self, request: api.GetOverview, caller: Caller) -> Overview:
         state, leader, now_ms = await self._jobs.read(), self._jobs.reading_leader, self._wall_ms()
@@ -79,6 +81,7 @@ class OverviewService:
             format=state.format,
             versions=Counter(state.executors[uid].version for uid in state.names.values()),
             hold=leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
+            open_join=self._open_join(),
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:

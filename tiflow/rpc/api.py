@@ -703,8 +703,8 @@ class RevokeCertificates(Request[int], frozen=True):
 
 
 class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
-    """Sign the key of an executor that has a join token or a certificate. Return the trusted CAs and the certificate,
-    as PEM."""
+    """Sign the key of an executor that has a join token or a certificate, or of any executor while joining is open.
+    Return the trusted CAs and the certificate, as PEM."""
 
     name: Text  #: "": that of the caller
     host: Text
@@ -712,9 +712,27 @@ class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
 
 
 class GetAuthority(Request[str], frozen=True):
-    """Return the SHA-256 of the CA that signs for executors, in hexadecimal."""
+    """Return the SHA-256 of the CA of the masters in hexadecimal, which new tokens end with; "" without TLS."""
 
     reads = True
+
+
+class Admission(Struct, frozen=True):
+    authority: bytes  #: the certificate of the CA, as PEM
+    authority_key: bytes  #: its private key, as PEM
+    until_ms: Millis  #: when joining closes
+
+
+class AdmitMaster(Request[Admission], frozen=True):
+    """Give the CA of a new cluster to one of the configured peers, while joining is open."""
+
+    anywhere = True
+    address: Text  #: advertise address of the peer
+    secret: Digest  #: random; a repeated request has the same
+
+
+class CloseJoining(Request[None], frozen=True):
+    """Require a token from all executors that join from now on."""
 
 
 class RequireAuth(Request[None], frozen=True):

@@ -25,7 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from tiflow.rpc.tls import MASTER_HOST
+from tiflow.rpc.tls import MASTER_HOST, names_of
 from tiflow.security.files import write_file
 from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, UNVERIFIED, Principal, from_uri, to_uri
 from tiflow.values import show
@@ -91,10 +91,8 @@ class Authority:
             raise FailedPrecondition(f"{key_path}: must be the EC or RSA key of a certificate in {path}")
         self.certificate, self._key, self._trusted = own[0], key, certificates
 
-    @property
-    def digest(self) -> str:
-        """The SHA-256 of its certificate, in hexadecimal."""
-        return self.certificate.fingerprint(hashes.SHA256()).hex()
+    def key_pem(self) -> bytes:
+        return _pem(self._key)
 
     def trusted(self) -> bytes:
         """Return all certificates in its file as PEM, and nothing else that the file may contain."""
@@ -190,6 +188,17 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
     )
 
 
+def hosts_of(path: Path) -> list[str]:
+    """Return the hosts for which the certificate in a file is valid."""
+    return names_of(x509.load_pem_x509_certificate(path.read_bytes()))
+
+
+def is_signed_by(path: Path, authorities_pem: bytes) -> bool:
+    """Whether one of these CAs has signed the certificate in a file."""
+    chain = x509.load_pem_x509_certificates(path.read_bytes())
+    return is_signed(chain, x509.load_pem_x509_certificates(authorities_pem))
+
+
 def is_revoked(principal: Principal, revoked_at_ms: int) -> bool:
     """Whether the last revocation of its name applies to a certificate.
 
@@ -279,5 +288,5 @@ def _write(target: Path, pem: bytes, key_target: Path, key: ec.EllipticCurvePriv
     write_file(target, pem, mode=0o644)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -29,7 +29,7 @@ from tiflow.errors import (
 from tiflow.rpc import api
 from tiflow.rpc.callers import AUTHORIZATION, STALE, USER, own_name
 from tiflow.rpc.status import from_rpc_error, is_ours
-from tiflow.rpc.tls import Tls, fetch_authority, open_channel
+from tiflow.rpc.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
 from tiflow.security.tokens import ClientToken
 from tiflow.values import DEFAULT_ADDRESS, is_loopback
 
@@ -79,10 +79,11 @@ class MasterChannel:
         addresses: Addresses of some or all masters.
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
-        tls: Certificates for TLS.
+        tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
         token: See `ClientToken`. A client whose certificate has a role uses only a token that is given here.
         token_file: The file with the token of `context`.
         context: Name of the context that has these settings, if any.
+        anonymous: Whether to send no token, not even one that is saved or in the environment.
     """
 
     def __init__(
@@ -95,16 +96,18 @@ class MasterChannel:
         token: str = "",
         token_file: str = "",
         context: str = "",
+        anonymous: bool = False,
     ) -> None:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
-        self.tls = tls
+        self._tls = tls
         has_role = tls is not None and tls.cert_path and tls.checks_masters
         self.context = context
-        uses_token = token or token_file or not has_role
+        uses_token = token or token_file or not (has_role or anonymous)
         self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
-        self._name = ((USER, own_name().encode()),) if tls is None else ()
+        self._fingerprint = self._token.authority() if self._token and tls is None else ""
+        self._name = () if self.uses_tls else ((USER, own_name().encode()),)
         self._lock = threading.Lock()
         self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
         self._channels: dict[str, Any] = {}  #: address → channel
@@ -120,7 +123,7 @@ class MasterChannel:
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
-        token = self._token and (self.tls or _is_local(address)) and self._token.get(address)
+        token = self._token and (self.uses_tls or _is_local(address)) and self._token.get(address)
         proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
         return (*proof, (STALE, "1")) if address == self.stale_address else proof
 
@@ -245,7 +248,20 @@ class MasterChannel:
 
     @property
     def uses_tls(self) -> bool:
-        return self.tls is not None
+        return self._tls is not None or bool(self._fingerprint)
+
+    @property
+    def tls(self) -> Tls | None:
+        """The certificates for TLS. The first use may fetch the CA, and raise Unavailable or Unauthenticated."""
+        deadline = time.monotonic() + self.refused_s
+        while self._tls is None and self._fingerprint:
+            try:
+                self._tls = trust_by_fingerprint(self.addresses, self._fingerprint)
+            except Unavailable as error:
+                if time.monotonic() >= deadline:
+                    raise Unavailable(f"{error}; is the cluster up? check these addresses") from None
+                time.sleep(BACKOFF_S_MAX)
+        return self._tls
 
     def close(self) -> None:
         with self._lock:
@@ -262,9 +278,10 @@ class MasterChannel:
         self.close()
 
     def channel(self, address: str) -> Any:
+        tls = self.tls  # not under the lock, which `close` needs
         with self._lock:
             if address not in self._channels:
-                self._channels[address] = self.open_channel(address, self.tls, OPTIONS)
+                self._channels[address] = self.open_channel(address, tls, OPTIONS)
             return self._channels[address]
 
 
@@ -388,13 +405,16 @@ class _Search:
             how = (
                 f"`tiflow config set-context {context} --ca-path FILE`" if context else "--ca-path or TIFLOW_CA_PATH"
             )
-            return InvalidArgument(f"ca-path: is missing, but {self._hung_up} uses TLS; name its CA with {how}")
+            return InvalidArgument(
+                f"ca-path: is missing, but {self._hung_up} uses TLS; use a token from `tiflow token create`, which "
+                f"names the CA, or name the CA with {how}"
+            )
         return Unavailable(f"no master answered at {listed}: {error}; is the cluster up? {remedy}")
 
 
 def _speaks_tls(address: str) -> bool:
     try:
-        fetch_authority(address, "")
+        shown_authorities(address)
     except OSError:
         return False
     return True

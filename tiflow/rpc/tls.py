@@ -23,7 +23,7 @@ import grpc
 import grpc.aio
 from msgspec import Struct
 
-from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated
+from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.files import memory_file
 from tiflow.rpc import guest
 from tiflow.rpc.local import LocalKey
@@ -60,13 +60,14 @@ class _InUse(Struct):
 
 
 class Tls(Struct, tag=True, dict=True):
-    """The certificates of a process, as paths of PEM files. Their content is no field, because this is serialized."""
+    """The certificates of a process, as paths of PEM files. No key is a field, because this is serialized."""
 
     ca_path: str  #: trusted CAs
     cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
     key_path: str = ""  #: private key of the certificate
     allowed_cn: tuple[str, ...] = ()  #: common names of clients that may call this process; (): all
     checks_masters: bool = True  #: whether masters must have MASTER_HOST, which older certificates lack
+    ca_pem: bytes = b""  #: trusted CAs that a master has shown; `ca_path` then only describes them for messages
 
     @classmethod
     def given(cls, ca_path: str, cert_path: str, key_path: str, allowed_cn: Sequence[str] = ()) -> Self | None:
@@ -81,6 +82,15 @@ class Tls(Struct, tag=True, dict=True):
     def own(self) -> tuple[str, Principal]:
         """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
         return self._owner(self._files())
+
+    def authority_digest(self) -> str:
+        """Return the fingerprint of the CA that has signed its certificate."""
+        from cryptography.hazmat.primitives.hashes import SHA256
+
+        from tiflow.rpc.certificates import is_signed
+
+        authorities, chain = self._parse(self._files())
+        return next(one.fingerprint(SHA256()).hex() for one in authorities if is_signed(chain, [one]))
 
     def valid_until_s(self) -> float:
         """Return when its certificate, an intermediate one, or the last of the CAs expires, as a Unix time."""
@@ -197,7 +207,7 @@ class Tls(Struct, tag=True, dict=True):
                 f"cert-path = {self.cert_path}: was not signed by the CA in ca-path = {self.ca_path}, so other "
                 "processes would reject it; use a certificate of this CA"
             )
-        names = _names_of(chain[0])
+        names = names_of(chain[0])
         if host is not None and not any(covers(name, host) for name in names):
             raise InvalidArgument(
                 f"cert-path = {self.cert_path}: is valid for {', '.join(names) or 'no host'}, not for {host}, which "
@@ -214,7 +224,7 @@ class Tls(Struct, tag=True, dict=True):
         used = self._files()
 
         def configuration() -> Any:
-            chain = b"\n".join((used.chain, used.ca))  # for `fetch_authority`
+            chain = b"\n".join((used.chain, used.ca))  # for `shown_authorities`
             return grpc.ssl_server_certificate_configuration([(used.key, chain)], guest.CERTIFICATE + used.ca)
 
         def renewed() -> Any:
@@ -338,7 +348,7 @@ class Tls(Struct, tag=True, dict=True):
         return principal_of(_certificates("cert-path", self.cert_path, files.chain)[0])
 
     def _read(self) -> _Files:
-        ca = _read("ca-path", self.ca_path)
+        ca = self.ca_pem or _read("ca-path", self.ca_path)
         if not (self.cert_path or self.key_path):
             return _Files(ca, guest.CERTIFICATE, guest.key())
         return _Files(ca, _read("cert-path", self.cert_path), _read("key-path", self.key_path))
@@ -366,8 +376,54 @@ def _open(module: Any, address: str, credentials: Credentials, options: Options,
     return module.insecure_channel(address, options=options)
 
 
-def fetch_authority(address: str, digest: str) -> bytes | None:
-    """Return the CA with this SHA-256 as PEM, if the server shows it. It is not a proof of who the server is.
+def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
+    """Return the settings of a client that trusts the CA with this SHA-256, which it gets from one of the masters.
+
+    Raises:
+        Unavailable: No master answers.
+        Unauthenticated: All masters have another CA.
+    """
+    silent = []
+    for address in addresses:
+        try:
+            shown = shown_authorities(address)
+        except OSError as error:
+            silent.append(_describe_silence(address, error))
+            continue
+        for pem in shown:
+            if hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == fingerprint:
+                return Tls("the CA that the token names", ca_pem=pem.encode())
+    if len(silent) == len(addresses):
+        raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
+    raise Unauthenticated(
+        f"{', '.join(addresses)}: does not have the CA that the token names; check the address, or create the token "
+        "in that cluster"
+    )
+
+
+def trust_on_first_use(addresses: Sequence[str]) -> Tls:
+    """Return the settings of a client that trusts the CA of the first master that answers. Raises Unavailable."""
+    silent = []
+    for address in addresses:
+        try:
+            shown = shown_authorities(address)
+        except OSError as error:
+            silent.append(_describe_silence(address, error))
+            continue
+        if shown:
+            return Tls(f"the CA that {address} has shown", ca_pem="".join(shown).encode())
+        silent.append(f"{address}: is not a master")
+    raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
+
+
+def _describe_silence(address: str, error: OSError) -> str:
+    if isinstance(error, ssl.SSLError):
+        return f"{address}: does not use TLS"
+    return f"{address}: {error.strerror or error}"
+
+
+def shown_authorities(address: str) -> list[str]:
+    """Return the certificates that a server shows after its own, as PEM. They do not prove who the server is.
 
     Raises OSError.
     """
@@ -380,10 +436,7 @@ def fetch_authority(address: str, digest: str) -> bytes | None:
         context.wrap_socket(raw) as connection,
     ):
         chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
-    shown = (one.public_bytes() for one in chain or ())
-    return next(
-        (pem.encode() for pem in shown if hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == digest), None
-    )
+    return [one.public_bytes() for one in chain or ()][1:]
 
 
 def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:
@@ -429,7 +482,7 @@ def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
         raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
 
 
-def _names_of(certificate: "x509.Certificate") -> list[str]:
+def names_of(certificate: "x509.Certificate") -> list[str]:
     from cryptography import x509
 
     try:

@@ -1,4 +1,4 @@
-"""Handlers for tokens, revocations and secrets. Each replaces `State.access`, so that readers notice a change."""
+"""Handlers for tokens, joining and secrets. Each replaces `State.access`, so that readers notice a change."""
 
 from collections.abc import Container, Iterable
 
@@ -7,7 +7,10 @@ from msgspec.structs import replace
 from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
 from tiflow.sched.commands import (
     AddToken,
+    AdmitExecutor,
+    CloseJoining,
     DeleteSecret,
+    OpenJoining,
     PutSecret,
     RequireAuth,
     RevokeCertificates,
@@ -15,9 +18,20 @@ from tiflow.sched.commands import (
     UseToken,
 )
 from tiflow.sched.draft import Draft
-from tiflow.sched.model import AccessToken, Group, Job, Secret, group_spec
+from tiflow.sched.model import (
+    OPEN_JOIN_EXECUTORS_MAX,
+    OPEN_JOIN_MS,
+    AccessToken,
+    Group,
+    Job,
+    OpenJoin,
+    Secret,
+    group_spec,
+)
 from tiflow.sched.state import State
 from tiflow.spec.model import SECRET_FILE
+
+HOUR_HAS_PASSED = "the first hour of the cluster has passed"
 
 
 def add_token(draft: Draft, command: AddToken) -> AccessToken:
@@ -63,6 +77,38 @@ def require_auth(draft: Draft, _command: RequireAuth) -> None:
     draft.access = replace(draft.access, is_required=True, revoked_revision=draft.state.revision)
 
 
+def open_joining(draft: Draft, command: OpenJoining) -> None:
+    if draft.access.open_join is not None or draft.access.secrets:
+        return
+    state = draft.state
+    left_ms = min(command.until_ms - state.wall_ms, OPEN_JOIN_MS)
+    window = OpenJoin(state.wall_ms + left_ms, state.now_ms + left_ms, masters=command.masters)
+    draft.access = replace(draft.access, open_join=window)
+
+
+def close_joining(draft: Draft, command: CloseJoining) -> None:
+    window = draft.access.open_join or OpenJoin()
+    if not window.closed:
+        draft.access = replace(draft.access, open_join=replace(window, closed=command.reason))
+
+
+def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
+    state, access, executor = draft.state, draft.access, command.executor
+    window = access.open_join
+    if window is None or window.closed or window.has_expired(state.wall_ms, state.now_ms):
+        raise Unauthenticated("joining without a token is closed")
+    revoked_hosts = {one.host for one in window.executors if one.name in access.revoked_names}
+    if executor.name in access.revoked_names or executor.host in revoked_hosts:
+        raise Unauthenticated(f"an executor with the name {executor.name} or the host {executor.host} was revoked")
+    if executor in window.executors:
+        return
+    if executor.name in state.names or any(one.name == executor.name for one in window.executors):
+        raise Unauthenticated(f"another executor has already joined as {executor.name}")
+    if len(window.executors) >= OPEN_JOIN_EXECUTORS_MAX:
+        raise Unauthenticated(f"at most {OPEN_JOIN_EXECUTORS_MAX} executors can join without a token")
+    draft.access = replace(access, open_join=replace(window, executors=(*window.executors, executor)))
+
+
 def put_secret(draft: Draft, command: PutSecret) -> Secret:
     limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
     secrets = draft.access.secrets | {secret.name: secret}
@@ -74,6 +120,8 @@ def put_secret(draft: Draft, command: PutSecret) -> Secret:
             f"at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes can exist; delete some"
         )
     draft.access = replace(draft.access, secrets=secrets)
+    if draft.access.open_join is not None:  # each executor can get every secret
+        close_joining(draft, CloseJoining("a secret was stored"))
     return secret
 
 

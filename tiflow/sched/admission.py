@@ -19,6 +19,7 @@ from tiflow.sched.commands import (
     CancelJob,
     CancelTasks,
     CloseGroups,
+    CloseJoining,
     DeleteArchived,
     DeleteJob,
     DeleteProject,
@@ -128,6 +129,7 @@ def ends_work(command: AnyCommand) -> bool:
 
 
 _ENDING = {
+    CloseJoining,
     DeleteArchived,
     CancelJob,
     CancelTasks,

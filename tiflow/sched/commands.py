@@ -23,6 +23,7 @@ from tiflow.sched.model import (
     Group,
     ItemsRead,
     Job,
+    JoinedExecutor,
     PackedRows,
     ResultRow,
     Saved,
@@ -575,6 +576,31 @@ class RequireAuth(Record, frozen=True, tag=51):
     since: ClassVar[int] = 5
 
 
+class OpenJoining(Record, frozen=True, tag=59):
+    """Let executors join without a token, for at most an hour. Ignored if joining was ever opened or closed."""
+
+    since: ClassVar[int] = 5
+
+    until_ms: Millis  #: wall clock
+    masters: tuple[str, ...] = ()  #: see `OpenJoin.masters`
+
+
+class CloseJoining(Record, frozen=True, tag=60):
+    """Require a token from all executors that join from now on. Idempotent: the first reason is kept."""
+
+    since: ClassVar[int] = 5
+
+    reason: str
+
+
+class AdmitExecutor(Record, frozen=True, tag=61):
+    """Record an executor that joins without a token, or reject it. Idempotent by the name and the key."""
+
+    since: ClassVar[int] = 5
+
+    executor: JoinedExecutor
+
+
 class NoteBuild(Record, frozen=True, tag=54):
     """Add an event to a job that has not ended: an executor builds its environment. A repetition adds another one,
     and changes nothing else."""
@@ -640,6 +666,9 @@ AnyCommand: TypeAlias = (
     | UseToken
     | RevokeCertificates
     | RequireAuth
+    | OpenJoining
+    | CloseJoining
+    | AdmitExecutor
     | PutSecret
     | DeleteSecret
     | CancelJob

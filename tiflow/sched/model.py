@@ -403,6 +403,35 @@ class Secret(Record, frozen=True):
     changed_at_ms: Millis = 0
 
 
+OPEN_JOIN_MS = 3_600_000  #: how long a new cluster can be joined without a token
+OPEN_JOIN_EXECUTORS_MAX = 256
+
+
+class JoinedExecutor(Record, frozen=True):
+    """An executor that has joined without a token."""
+
+    name: str
+    host: str  #: from which it called
+    key_digest: bytes  #: SHA-256 of its public key
+
+
+class OpenJoin(Record, frozen=True):
+    """The time in which a new cluster can be joined without a token.
+
+    It ends by whichever clock comes first: the wall clock also runs while all masters are down, and log time cannot
+    be set back. Once `closed` is set, no command clears it.
+    """
+
+    until_ms: Millis = 0  #: wall clock; 0: joining was closed before it had opened
+    log_until_ms: Millis = 0  #: log time
+    closed: str = ""  #: why joining was closed; "": it was not
+    masters: tuple[str, ...] = ()  #: addresses of the masters that have joined without a token
+    executors: tuple[JoinedExecutor, ...] = ()
+
+    def has_expired(self, wall_ms: Millis, log_ms: Millis) -> bool:
+        return wall_ms >= self.until_ms or log_ms >= self.log_until_ms
+
+
 class Access(Record, frozen=True):
     """What the masters need to authenticate callers, and the secrets of jobs."""
 
@@ -412,6 +441,7 @@ class Access(Record, frozen=True):
     revoked_revision: int = 0  #: of the last command that took rights away
     is_required: bool = False  #: see `RequireAuth`
     secrets: dict[str, Secret] = {}  #: by name
+    open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
 
     def token(self, id: str) -> AccessToken | None:
         return next((one for one in self.tokens if one.id == id), None)

@@ -13,6 +13,7 @@ from tiflow.security.principal import (
     MASTER,
     METRICS,
     OPERATOR,
+    STRANGER,
     SUBMITTER,
     TASK,
     UNVERIFIED,
@@ -27,6 +28,7 @@ class Right(Struct, frozen=True):
     role: str = ""  #: the lowest role of users and tasks; "": none
     also: tuple[str, ...] = ()  #: EXECUTOR, METRICS, JOIN, or TASK: a canceled one, which is a viewer, cleans up
     is_open: bool = False  #: whether strangers may use this route
+    joins: bool = False  #: whether strangers may call this method while joining is open
     shows_all: bool = False  #: whether it shows all projects, so that callers who are limited to some may not use it
     is_audited: bool = False  #: whether the audit log has it although it only reads
     repeats: bool = False  #: whether it writes so often that the audit log counts equal calls
@@ -168,7 +170,9 @@ RIGHTS: Final = {
     "RevokeCertificates": _ADMINISTER,
     "RequireAuth": _ADMINISTER,
     "GetAuthority": _ADMINISTER,
-    "IssueCertificate": Right(also=(EXECUTOR, JOIN)),
+    "IssueCertificate": Right(also=(EXECUTOR, JOIN), joins=True),
+    "AdmitMaster": Right(joins=True, is_audited=True),
+    "CloseJoining": _ADMINISTER,
     "ReadAudit": Right(ADMIN, is_audited=True),
     "PutSecret": _ADMINISTER,
     "ListSecrets": _ADMINISTER,
@@ -279,6 +283,8 @@ def check(principal: Principal, method: str) -> Right:
     if principal.kind in (MASTER, UNVERIFIED) or (right.role and principal.has_role(right.role)):
         return right
     if principal.kind in right.also or principal.role in right.also:
+        return right
+    if right.joins and principal == STRANGER:  # the gate lets strangers pass only while joining is open
         return right
     who = f"{principal} with the role {principal.role}" if principal.role else str(principal)
     if principal.kind == TASK and right.role == SUBMITTER:

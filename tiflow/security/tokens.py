@@ -1,4 +1,8 @@
-"""The text of tokens, `tf_ID_SECRET`, and where clients find theirs. Masters store only a digest of the secret."""
+"""The text of tokens, `tf_ID_SECRET`, and where clients find theirs. Masters store only a digest of the secret.
+
+In a cluster with TLS, a token ends with `_` and the SHA-256 of the CA. Its holder recognizes the masters by this
+fingerprint before it sends them the token.
+"""
 
 import hashlib
 import os
@@ -15,7 +19,7 @@ from tiflow.security.files import config_dir
 ID = r"[A-Za-z0-9]{12}"
 CHARS_MAX = 512
 TOKEN_VARIABLES = "TIFLOW_TOKEN", "TIFLOW_TOKEN_FILE"
-#: `tj_` is a join token, which may end with the digest of the CA. 43 letters and digits have 256 bits
+#: `tj_` is a join token. 43 letters and digits have 256 bits
 _STORED = re.compile(rf"t[fj]_({ID})_([A-Za-z0-9]{{43,64}})(?:_([0-9a-f]{{64}}))?")
 _ANY = re.compile(rf"t[a-z]_[\w.-]{{1,{CHARS_MAX}}}", re.ASCII)
 
@@ -33,8 +37,14 @@ class TokenInfo(Struct, frozen=True):
     expires_at_ms: int | None = None  #: None: never
 
 
-def new_token(prefix: str = "tf") -> str:
-    return f"{prefix}_{os.urandom(6).hex()}_{os.urandom(32).hex()}"
+def new_token(authority: str = "", *, prefix: str = "tf") -> str:
+    return with_authority(f"{prefix}_{os.urandom(6).hex()}_{os.urandom(32).hex()}", authority)
+
+
+def with_authority(token: str, authority: str) -> str:
+    """Return a token that ends with this fingerprint of a CA; with "", one that has no fingerprint."""
+    bare = token.removesuffix(f"_{authority_of(token)}")
+    return f"{bare}_{authority}" if authority else bare
 
 
 def parse(token: str) -> tuple[str, bytes]:
@@ -44,7 +54,7 @@ def parse(token: str) -> tuple[str, bytes]:
 
 
 def authority_of(token: str) -> str:
-    """Return the digest of the CA in a join token; "" if it has none."""
+    """Return the fingerprint of the CA in a token; "" if it has none."""
     return (found[3] or "") if (found := _STORED.fullmatch(token)) else ""
 
 
@@ -106,6 +116,12 @@ class ClientToken:
         if (token := self._saved_token(address)) and self._empty:
             raise InvalidArgument(f"{self._empty[0]}: is empty; set it, or unset it to use the saved admin token")
         return token
+
+    def authority(self) -> str:
+        """Return the fingerprint of the CA in the token; "" if it has none, or if there is no token yet."""
+        with suppress(InvalidArgument):
+            return authority_of(self.get(""))
+        return ""
 
     def _saved_token(self, address: str) -> str:
         for path in (self._saved.get(address, ""), *self._saved.values()):

@@ -87,6 +87,9 @@ def _problem(problem: Problem, option: str) -> Alert:
 
 
 def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
+    if overview.open_join is not None and not overview.open_join.closed:
+        text = "joining is open: anyone who reaches a master can join as an executor, without a token"
+        yield Alert(WARNING, "joining", text, "tiflow cluster close-joining")
     if overview.hold is not None:
         names = ", ".join(overview.hold.unconfirmed)
         text = f"hold: {describe_hold(overview.hold)}" + (f"; not confirmed by {names}" if names else "")

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from tiflow.terminal import size
-from tiflow.values import OFFSET_MS_MAX, show_offset
+from tiflow.values import OFFSET_MS_MAX, is_loopback, show_offset
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo
@@ -56,10 +56,22 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
     return "; ".join(differs)
 
 
+def alone_warning(addresses: Sequence[str]) -> str:
+    """Return a warning if a cluster with masters at these addresses serves other machines with only one; else ""."""
+    if len(addresses) != 1 or is_loopback(addresses[0].rpartition(":")[0].strip("[]")):
+        return ""
+    return (
+        f"master {addresses[0]} is alone, so the cluster is not highly available; for three masters, list all their "
+        "addresses in [raft] peers or --peers on each of them"
+    )
+
+
 def master_warnings(masters: Sequence["MasterInfo"]) -> Iterator[str]:
     """Yield what is wrong with the masters although they have a leader."""
     if (leader := leader_of(masters)) is None:
         return
+    if alone := alone_warning([one.address for one in masters]):
+        yield alone
     voters = [one.name for one in masters if one.reachable and not one.learner]
     if len(voters) < len(masters):
         lacking = [f"master {one.name} is down" for one in masters if not one.reachable]

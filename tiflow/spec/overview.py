@@ -29,6 +29,14 @@ class Throughput(Struct, frozen=True):
     wait_p95_ms: Millis | None  #: time from ready to placed, of tasks that this master has placed
 
 
+class OpenJoinInfo(Struct, frozen=True):
+    """The first hour of a cluster with `[security] open-join`, in which it can be joined without a token."""
+
+    until_ms: Millis  #: end of the hour
+    closed: str  #: why joining is closed; "" while it is open
+    joined: tuple[str, ...]  #: the masters and executors that have joined without a token
+
+
 class Overview(Struct, frozen=True):
     """Whether work is going through, and what needs attention."""
 
@@ -47,13 +55,14 @@ class Overview(Struct, frozen=True):
     format: int | None = None  #: of the log
     versions: dict[str, int] = {}  #: number of executors by release, without those that are gone
     hold: HoldInfo | None = None  #: the current hold
+    open_join: OpenJoinInfo | None = None  #: None if joining without a token was never open
 
 
 class Alert(Struct, frozen=True):
     """A line of `tiflow status`: what is wrong, and what to type next."""
 
     level: str  #: critical (the cluster cannot schedule), warning or info
-    topic: str  #: masters, executors, metadata, backup, hold, upgrade, versions, or a `Problem.state`
+    topic: str  #: masters, executors, metadata, backup, joining, hold, upgrade, versions, or a `Problem.state`
     text: str  #: what is wrong
     command: str  #: a command line that shows more, or helps
     at_ms: Millis | None = None  #: as in `Problem`

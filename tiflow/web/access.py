@@ -37,7 +37,7 @@ class AuditQuery(Parameters, frozen=True):
 
 
 async def create_token(call: Call) -> NewToken:
-    token = new_token()
+    token = new_token(await call.ask(api.GetAuthority()))
     info = await call.ask(api.CreateToken(*parse(token), **asdict(call.body)))
     return NewToken(**asdict(info), token=token)
 

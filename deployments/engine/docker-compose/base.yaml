@@ -59,6 +59,7 @@ services:
       - /tiflow
       - master
       - --config=/config/master.toml
+      - --no-open-join
       - --ca-path=/keys/ca.pem
       - --ca-key-path=/keys/ca-key.pem
       - --tokens=ops:admin:/keys/ops.token
@@ -77,6 +78,7 @@ services:
       - /tiflow
       - executor
       - --config=/config/executor.toml
+      - --no-open-join
       # not below /tmp, where it could not be hidden from tasks (docs/sandbox.md)
       - --data-dir=/var/lib/tiflow/executor
       - --sandbox-user=tiflow-task

@@ -1,7 +1,7 @@
 """The gate of a master's gRPC port: each call gets a `Caller` here."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from math import inf
 from typing import Any
@@ -24,6 +24,8 @@ _decode_origin = msgpack.Decoder(tuple[Principal, str]).decode
 
 class Gate:
     """`masters` are the addresses of all masters."""
+
+    is_joining_open: Callable[[], bool]
 
     def __init__(
         self,
@@ -48,7 +50,10 @@ class Gate:
         if principal is None:
             self.floods.begin(connection)
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
-        self.floods.accept(connection)
+        if principal == STRANGER and not forwarded:
+            self.floods.refuse(connection)  # a request to join proves nothing, so it must not excuse a flood
+        else:
+            self.floods.accept(connection)
         left_s = context.time_remaining()
         timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
         return Caller(principal, peer, timeout_s, forwarded, accepts_stale=STALE in metadata)
@@ -67,6 +72,10 @@ class Gate:
                     principal = self._as_before_upgrade(principal, context, metadata, name or peer)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)
+            elif self._tls and method in rights.RIGHTS and rights.RIGHTS[method].joins:
+                if not self.is_joining_open():
+                    raise Unauthenticated("joining without a token is closed")
+                principal = STRANGER
             else:
                 principal = await self.authenticator.authenticate("", None, name or peer)
             if FORWARDED in metadata and self._is_master(principal, context):

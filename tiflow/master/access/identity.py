@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import structlog
 
 from tiflow.config.master import MasterConfig
-from tiflow.errors import InvalidArgument
+from tiflow.config.security import OWN_TLS
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tls import Credentials, Tls
 from tiflow.sched.model import AccessToken
@@ -54,7 +55,7 @@ class Identity:
         self.configured = tuple(
             _read(one.file, "security.tokens.file", one.name, one.role, one.projects) for one in security.tokens
         )
-        self.admin = _load_admin_token(self._directory / ADMIN_TOKEN)
+        self.admin = _load_admin_token(self._directory / ADMIN_TOKEN, self.authority_digest())
 
     @property
     def auth(self) -> str:
@@ -77,8 +78,23 @@ class Identity:
         if not (self._directory / AUTH_REQUIRED).exists():
             write_file(self._directory / AUTH_REQUIRED, b"")
 
+    def authority_digest(self) -> str:
+        """Return the fingerprint of the CA that new tokens carry; "" without TLS."""
+        return self.tls.authority_digest() if self.tls else ""
+
+    def signer(self) -> "Authority":
+        """Return the CA that signs for executors. Raises FailedPrecondition if there is none."""
+        if self.tls is None:
+            raise FailedPrecondition("this cluster has no TLS, so executors join without a token")
+        if self.authority is None:
+            raise FailedPrecondition(
+                "the masters cannot sign certificates; set their [security] ca-key-path, or create one with "
+                "`tiflow cert issue DIR NAME --kind executor --host HOST`"
+            )
+        return self.authority
+
     def renew_admin_token(self) -> None:
-        write_file(self._directory / ADMIN_TOKEN, f"{tokens.new_token()}\n".encode())
+        write_file(self._directory / ADMIN_TOKEN, f"{tokens.new_token(self.authority_digest())}\n".encode())
         self.admin = _read(str(self._directory / ADMIN_TOKEN), ADMIN_TOKEN, ADMIN, ADMIN)
         self.save_for_clients()
 
@@ -105,11 +121,11 @@ class Identity:
     def _load_tls(self) -> Tls | None:
         config, security = self._config, self._config.security
         hosts = [parse_address(one, "addr")[0] for one in (config.addr, config.http_addr) if one]
-        if not security.ca_path and all(map(is_loopback, hosts)):
+        if not (security.ca_path or security.opens_join) and all(map(is_loopback, hosts)):
             return None
         from tiflow.rpc.certificates import Authority, create_authority
 
-        own = self._directory / "tls"
+        own = self._directory / OWN_TLS
         if security.cert_path:
             tls = Tls.given(security.ca_path, security.cert_path, security.key_path, security.cert_allowed_cn)
             if tls and security.ca_key_path:
@@ -127,16 +143,20 @@ class Identity:
         return Tls.given(*paths, security.cert_allowed_cn)
 
 
-def _load_admin_token(path: Path) -> AccessToken:
+def _load_admin_token(path: Path, authority: str) -> AccessToken:
     """Return the master's own token. A missing or damaged one is replaced: it must not keep the master down."""
+    token = tokens.new_token()
     if path.exists():
         try:
-            return _read(str(path), ADMIN_TOKEN, ADMIN, ADMIN)
+            _read(str(path), ADMIN_TOKEN, ADMIN, ADMIN)
+            token = tokens.read_token(str(path), ADMIN_TOKEN)
         except InvalidArgument:
             if not os.access(path, os.R_OK):
                 raise
             log.warning("admin_token_replaced", path=str(path), reason="the file did not contain a token")
-    write_file(path, f"{tokens.new_token()}\n".encode())
+    text = f"{tokens.with_authority(token, authority)}\n".encode()  # the CA may have changed
+    if not path.exists() or path.read_bytes() != text:
+        write_file(path, text)
     return _read(str(path), ADMIN_TOKEN, ADMIN, ADMIN)
 
 

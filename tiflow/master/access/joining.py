@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from tiflow.master.access.authentication import Authenticator
@@ -16,13 +15,11 @@ from tiflow.master.proposer import Proposer
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api
 from tiflow.rpc.tls import covers
-from tiflow.sched.commands import UseToken
-from tiflow.security.principal import EXECUTOR, JOIN, Caller, Principal
+from tiflow.sched.commands import AdmitExecutor, UseToken
+from tiflow.sched.model import JoinedExecutor
+from tiflow.security.principal import EXECUTOR, JOIN, STRANGER, Caller, Principal
 from tiflow.spec.rules import check_id
 from tiflow.values import is_loopback
-
-if TYPE_CHECKING:
-    from tiflow.rpc.certificates import Authority
 
 RESOLVE_S = 1.0
 
@@ -47,15 +44,16 @@ class JoinService:
         self._ttl = timedelta(milliseconds=ttl_ms)
 
     async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
-        return self._authority().digest
+        return self._identity.authority_digest()
 
     async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
         from tiflow.rpc.certificates import load_public_key
 
-        authority, principal = self._authority(), caller.principal
+        authority, principal = self._identity.signer(), caller.principal
         name = _allowed_name(principal, request.name or principal.name)
-        for host in (request.host, name):  # some clients take the common name for a host
-            await self._check_host(host, caller.peer)
+        host = await self._allowed_host(request.host, caller.peer)
+        if await self._allowed_host(name, caller.peer) != name:  # some clients take the common name for a host
+            raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
         access = (await self._reader.read()).access
         self._authenticator.check(principal)  # it may have been revoked in the meantime
         if f"{name}/{principal.proof_id}" in access.revoked_names:
@@ -65,36 +63,43 @@ class JoinService:
         executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
         # a renewal never expires before the certificate that it replaces, even if this clock is behind
         left_s = principal.expires_at_ms / 1_000 - time.time() if principal.kind == EXECUTOR else 0
-        certificate = authority.sign(key, executor, [request.host], max(self._ttl, timedelta(seconds=left_s)))
-        if principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
-            await self._proposer.propose(UseToken(principal.proof_id, hashlib.sha256(request.public_key).digest()))
+        certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
+        key_digest = hashlib.sha256(request.public_key).digest()
+        if principal == STRANGER:
+            await self._proposer.propose(AdmitExecutor(JoinedExecutor(name, caller.peer, key_digest)))
+        elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
+            await self._proposer.propose(UseToken(principal.proof_id, key_digest))
         return authority.trusted(), certificate
 
-    def _authority(self) -> "Authority":
-        if self._identity.tls is None:
-            raise FailedPrecondition("this cluster has no TLS, so executors join without a token")
-        if self._identity.authority is None:
-            raise FailedPrecondition(
-                "the masters cannot sign certificates; set their [security] ca-key-path, or create one with "
-                "`tiflow cert issue DIR NAME --kind executor --host HOST`"
-            )
-        return self._identity.authority
+    async def _allowed_host(self, host: str, peer: str) -> str:
+        """Return the host for the certificate of an executor that calls from `peer`.
 
-    async def _check_host(self, host: str, peer: str) -> None:
-        """Browsers and curl recognize a master by its host, so only that machine gets a certificate for it."""
+        Browsers and curl recognize a master by its host, so only that machine gets a certificate for it. An executor
+        on another machine cannot be reached there anyway, and gets the address from which it calls.
+        """
         if "*" in host:
             raise InvalidArgument(f"advertise-addr = {host[:128]}: must be a single host")
         if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
-            return
-        with suppress(OSError):  # also TimeoutError
-            async with asyncio.timeout(RESOLVE_S):
-                found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None)
-            if any(covers(str(one[4][0]), peer) for one in found):
-                return
-        raise PermissionDenied(f"{host}: is the host of a master, and this executor calls from {peer}; use its own")
+            return host
+        return host if await calls_from(host, peer) else peer
+
+
+async def calls_from(host: str, peer: str) -> bool:
+    """Whether the IP address `peer` of a caller belongs to `host`. All loopback addresses are one machine."""
+    with suppress(OSError):  # also TimeoutError
+        async with asyncio.timeout(RESOLVE_S):
+            found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None)
+        addresses = [str(one[4][0]) for one in found]
+        if is_loopback(peer):
+            return any(map(is_loopback, addresses))
+        return any(covers(address, peer) for address in addresses)
+    return False
 
 
 def _allowed_name(principal: Principal, name: str) -> str:
+    if principal == STRANGER:
+        check_id("name", name)
+        return name
     if principal.role != JOIN and (principal.kind, principal.proof) != (EXECUTOR, "certificate"):
         raise FailedPrecondition("an executor gets a certificate only for a token from `tiflow executor token`")
     if "*" in name:
