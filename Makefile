@@ -52,7 +52,7 @@ web-fmt:  ## Format the JavaScript and CSS of the dashboard (npm)
 .PHONY: web-check
 web-check:  ## Check the formatting, names and types of the dashboard (npm)
 	$(PRETTIER) --check
-	npx --yes --package typescript@5.9.3 tsc --project tests/dashboard/tsconfig.json
+	npx --yes --package typescript@5.9.3 tsc --project tests/system/dashboard/tsconfig.json
 
 .PHONY: fmt
 fmt: dev-setup  ## Format the code and fix what the linter can fix
@@ -65,7 +65,7 @@ docs: dev-setup  ## Build the documentation as a site with search and an API ref
 
 .PHONY: test
 test: dev-setup  ## Run the fast tests: unit and golden
-	$(PY) -m pytest tests/unit tests/golden
+	$(PY) -m pytest tests/unit
 
 .PHONY: other_pythons
 other_pythons:  ## Run the fast tests with each other installed Python from 3.12 on
@@ -90,11 +90,11 @@ TEST_ENV := TIFLOW_TEST_SLOWDOWN=$${TIFLOW_TEST_SLOWDOWN:-2}
 
 .PHONY: rest_test
 rest_test: dev-setup  ## Test the REST API with generated requests (downloads schemathesis); REST_ARGS="-n 200" for more
-	$(PY) -m tests.rest $(REST_ARGS)
+	$(PY) -m tests.system.rest $(REST_ARGS)
 
 .PHONY: integrations_test
 integrations_test: $(INTEGRATIONS)/.installed  ## Test tiflow with Jupyter, Dask and Prefect, and run docs/compare.md
-	$(TEST_ENV) $(INTEGRATIONS)/bin/python -m pytest tests/integrations -o 'python_files=with_*.py' \
+	$(TEST_ENV) $(INTEGRATIONS)/bin/python -m pytest tests/system/integrations -o 'python_files=with_*.py' \
 	    -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 .PHONY: sim
@@ -105,27 +105,27 @@ sim: dev-setup  ## Test consensus with N new random schedules (N=2000), storage 
 
 .PHONY: chaos
 chaos: dev-setup  ## Test a cluster with faults for two minutes (root, iproute2, mkfs.ext4, iptables, MariaDB)
-	$(PY) -m tests.chaos $(CHAOS_ARGS)
+	$(PY) -m tests.system.chaos $(CHAOS_ARGS)
 
 .PHONY: chaos-metadata
 chaos-metadata: dev-setup  ## Test clusters under load whose MariaDB is killed or stopped for a minute
-	TIFLOW_OUTAGE_S=60 $(PY) -m pytest tests/cluster/test_outage.py tests/cluster/test_framework.py -k "database" -s
+	TIFLOW_OUTAGE_S=60 $(PY) -m pytest tests/system/faults/test_database_outage.py tests/system/framework/test_framework.py -k "database" -s
 
 .PHONY: chaos-replicate
 chaos-replicate: dev-setup  ## Replicate 10,000,000 rows under load while processes and databases are killed; CHAOS_ARGS=--help
-	$(PY) -m tests.replicate.chaos $(CHAOS_ARGS)
+	$(PY) -m tests.system.replicate.chaos $(CHAOS_ARGS)
 
 .PHONY: mysql_test
 mysql_test: dev-setup  ## Test the metadata database and replicate with a real MySQL 9 (as root on Debian: downloads it)
 	scripts/mysql-server.sh
-	CI=true TIFLOW_TEST_MYSQL=$(CURDIR)/.tools/mysql $(PY) -m pytest tests/meta tests/cluster/test_outage.py \
-	    tests/cluster/test_disaster.py tests/cluster/test_retention.py tests/cluster/test_checkpoints.py \
-	    tests/replicate tests/cluster/test_replicate.py $(PYTEST_ARGS)
+	CI=true TIFLOW_TEST_MYSQL=$(CURDIR)/.tools/mysql $(PY) -m pytest tests/system/metadata tests/system/faults/test_database_outage.py \
+	    tests/system/storage/test_disaster.py tests/system/storage/test_retention.py tests/system/storage/test_checkpoints.py \
+	    tests/system/replicate tests/system/replicate/test_replicate.py $(PYTEST_ARGS)
 
 .PHONY: sandbox_test
 sandbox_test: dev-setup  ## Test the sandbox on the kernels of Debian 12 and 13, in qemu (root); SANDBOX_ARGS=--help
 	$(PY) -m compileall -q tiflow tests
-	$(PY) -m tests.hostile.kernels $(SANDBOX_ARGS)
+	$(PY) -m tests.system.security.kernels $(SANDBOX_ARGS)
 
 ##@ Deploy
 
@@ -141,21 +141,21 @@ wheel: dev-setup  ## Build dist/tiflow-*.whl and dist/tiflow_client-*.whl
 .PHONY: deploy_test
 deploy_test: dev-setup  ## Test the image and the docker-compose clusters on a real Docker engine (takes minutes)
 	scripts/deploy-tools.sh
-	$(PY) -m tests.deploy.live $(DEPLOY_ARGS)
+	$(PY) -m tests.system.deploy.live $(DEPLOY_ARGS)
 
 .PHONY: k8s_test
 k8s_test: dev-setup  ## Test the helm chart on a real Kubernetes with one node (takes minutes); K8S_ARGS=--help
 	scripts/deploy-tools.sh
-	$(PY) -m tests.k8s.live $(K8S_ARGS)
+	$(PY) -m tests.system.k8s.live $(K8S_ARGS)
 
 .PHONY: install_test
 install_test: dev-setup  ## Test install.sh with running processes, and pip with both distributions (takes minutes)
-	$(PY) -m pytest tests/deploy/installation.py tests/deploy/distributions.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
+	$(PY) -m pytest tests/system/deploy/installation.py tests/system/deploy/distributions.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 .PHONY: windows_test
 windows_test: dev-setup  ## Test the client with a Python for Windows (needs wine and micromamba)
 	scripts/windows-python.sh
-	$(PY) -m pytest tests/deploy/windows.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
+	$(PY) -m pytest tests/system/deploy/windows.py -o faulthandler_timeout=0 $(PYTEST_ARGS)
 
 ##@ Release
 
@@ -169,78 +169,13 @@ release: dev-setup  ## Build and sign all files of a release in dist/: KEY=FILE 
 .PHONY: release_test
 release_test: dev-setup  ## Build a release, and install each file without a network (root on Debian; takes minutes)
 	scripts/deploy-tools.sh
-	$(PY) -m tests.release.live $(RELEASE_ARGS)
+	$(PY) -m tests.system.release.live $(RELEASE_ARGS)
 
 ##@ Measure
 
 .PHONY: bench
-bench: engine  ## Measure a cluster of real processes: latency and throughput; BENCH_ARGS="--against COMMIT"
-	$(PY) -m tests.bench.speed $(BENCH_ARGS)
-
-.PHONY: bench-failover
-bench-failover: engine  ## Measure how long a killed leader or executor delays tasks
-	$(PY) -m tests.bench.bench_cluster
-
-.PHONY: bench-scale
-bench-scale: engine  ## Measure masters with up to a million jobs and 1,000 executors; BENCH_ARGS=100000x10 is one row
-	$(PY) -m tests.bench.scale $(BENCH_ARGS)
-
-.PHONY: bench-web
-bench-web: engine  ## Measure the REST API, metrics and streams against their goals (BENCH_ARGS)
-	$(PY) -m tests.bench.web $(BENCH_ARGS)
-
-.PHONY: bench-cli
-bench-cli: engine  ## Measure the CPU time of each command against its goal of 0.25 s, with and without TLS
-	$(PY) -m tests.bench.bench_cli
-
-.PHONY: bench-access
-bench-access: engine  ## Measure what authentication and authorization cost per call
-	$(PY) -m tests.bench.bench_access
-
-.PHONY: bench-peers
-bench-peers: engine  ## Compare with Gearman, Ray, Dask, Celery and Dramatiq; installs them in .tools (BENCH_ARGS)
-	$(PY) -m tests.bench.peers $(BENCH_ARGS)
-
-.PHONY: bench-exec
-bench-exec: engine  ## Measure recovery from faults of executors, and memory over 100,000 tasks (root, iproute2)
-	$(PY) -m tests.bench.bench_exec
-
-.PHONY: bench-framework
-bench-framework: engine  ## Measure recovery of job masters after faults
-	$(PY) -m tests.bench.bench_framework $(BENCH_ARGS)
-
-.PHONY: bench-pool
-bench-pool: engine  ## Compare pools with other executors of concurrent.futures: calls per second, latency
-	$(PY) -m tests.bench.pool
-
-.PHONY: bench-data
-bench-data: dev-setup  ## Measure an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items (BENCH_ARGS)
-	$(PY) -m tests.bench.data $(BENCH_ARGS)
-
-.PHONY: bench-durable
-bench-durable: engine  ## Measure durable jobs against their goals: latency, steps per second, CPU time, memory
-	$(PY) -m tests.bench.bench_durable $(BENCH_ARGS)
-
-.PHONY: bench-sched
-bench-sched: engine  ## Measure the core: commands applied and tasks planned per second
-	$(PY) -m tests.bench.bench_sched
-
-.PHONY: bench-raft
-bench-raft: engine  ## Compare consensus with etcd: commits, failover, large snapshots (BENCH_ARGS)
-	$(PY) -m tests.bench.raft $(BENCH_ARGS)
-
-.PHONY: bench-cvs
-bench-cvs: engine  ## Compare cvs with rsync: many small files, one large file
-	$(PY) -m tests.bench.bench_cvs
-
-.PHONY: bench-replicate
-bench-replicate: dev-setup  ## Compare replicate with mysqldump, and measure changes per second; BENCH_ARGS=--help
-	scripts/mariadb-dump.sh
-	$(PY) -m tests.bench.bench_replicate $(BENCH_ARGS)
-
-.PHONY: bench-meta
-bench-meta: dev-setup  ## Measure checkpoints: writes per second to the masters, and to a private MariaDB
-	$(PY) -m tests.bench.bench_meta
+bench: dev-setup  ## List the benchmarks, or run one: NAME=failover ARGS=--help
+	@$(PY) -m bench $(NAME) $(ARGS)
 
 ##@ Maintain
 
@@ -259,8 +194,8 @@ web-vendor:  ## Download and check the libraries of the dashboard, and write the
 lock: dev-setup  ## Pin all dependencies, with hashes
 	.venv/bin/uv pip compile $(LOCK_ARGS) pyproject.toml -o requirements.lock
 	.venv/bin/uv pip compile $(LOCK_ARGS) --extra dev --extra otel pyproject.toml -o requirements-dev.lock
-	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/integrations/requirements.in \
-	    -o tests/integrations/requirements.lock
+	.venv/bin/uv pip compile $(LOCK_ARGS) -c requirements.lock pyproject.toml tests/system/integrations/requirements.in \
+	    -o tests/system/integrations/requirements.lock
 	grep -o 'hatchling==[0-9.]*' pyproject.toml | head -n 1 | \
 	    .venv/bin/uv pip compile $(LOCK_ARGS) - -o deployments/engine/docker/requirements-build.lock
 LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index-url --python-version 3.11 --python-platform linux
@@ -268,7 +203,7 @@ LOCK_ARGS := --quiet --generate-hashes --no-header --no-annotate --no-emit-index
 .PHONY: clean
 clean:  ## Remove all generated files, including .venv
 	rm -rf .venv bin dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
-	find tiflow tests -name __pycache__ -prune -exec rm -rf {} +
+	find tiflow tests bench -name __pycache__ -prune -exec rm -rf {} +
 
 .PHONY: help
 help:  ## Show this help
@@ -295,7 +230,7 @@ always:
 	touch $@ .venv/.engine
 
 # Jupyter, Dask and Prefect are large, so they are not in .venv.
-$(INTEGRATIONS)/.installed: tests/integrations/requirements.lock | dev-setup
+$(INTEGRATIONS)/.installed: tests/system/integrations/requirements.lock | dev-setup
 	rm -rf $(@D)
 	.venv/bin/uv venv --quiet --python $(PY) $(@D)
 	.venv/bin/uv pip install --quiet --compile-bytecode --require-hashes --python $(@D) -r $<

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the programs of the one-node Kubernetes (tests/k8s/node.sh). Needs root on Debian.
+# Installs the programs of the one-node Kubernetes (tests/system/k8s/node.sh). Needs root on Debian.
 # Debian has no Kubernetes servers and no CoreDNS, so these come from conda-forge, into .tools/k8s.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Provides .tools/mariadb-dump for `make bench-replicate`. If the machine lacks it, it is extracted from Debian's package.
+# Provides .tools/mariadb-dump for `make bench NAME=replicate`. If the machine lacks it, it is extracted from Debian's package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ -x .tools/mariadb-dump ] && exit 0

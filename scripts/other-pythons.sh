@@ -28,5 +28,5 @@ while read -r version python; do
         touch "$directory/.done"
     fi
     echo "---- Python $version"
-    "$directory/bin/python" -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder tests/unit tests/golden "$@" </dev/null
+    "$directory/bin/python" -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder tests/unit "$@" </dev/null
 done <<<"$found"

@@ -6,14 +6,15 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from hypothesis import settings
 
-from tests.mysql import Server, new_server, require_server
+from tests.support.cluster import Cluster
+from tests.support.mysql import Server, new_server, require_server
 
 # CI always runs the same examples, so that only a change can make them fail; elsewhere they are random
 settings.register_profile("ci", derandomize=True, print_blob=True)
@@ -32,11 +33,8 @@ atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True
 SLOW = (
     "tests/sim/",
     "tests/unit/sched/test_machine.py",
-    "tests/cluster/",
-    "tests/upgrade/",
-    "tests/unit/test_documentation_site.py",
-    "tests/hostile/",
-    "tests/meta/",
+    "tests/api/",
+    "tests/system/",
 )
 
 
@@ -53,6 +51,19 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: [item.nodeid.startswith(start) for start in SLOW], reverse=True)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """If a test fails, show the logs of its clusters."""
+    report = yield
+    if report.failed and call.when == "call":
+        for cluster in Cluster.living:
+            cluster.failed = True
+            report.sections.append(("logs of the cluster", cluster.tails()))
+    return report
 
 
 @pytest.fixture

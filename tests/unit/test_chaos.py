@@ -1,4 +1,4 @@
-"""Tests that `python -m tiflow.chaos` detects wrong counts. tests/cluster tests it with a real cluster."""
+"""Tests that `python -m tiflow.chaos` detects wrong counts. tests/system tests it with a real cluster."""
 
 import random
 import socket

@@ -1,4 +1,4 @@
-"""docs/compare.md contains the files of examples/compare, and counts their lines. They run in tests/integrations."""
+"""docs/compare.md contains the files of examples/compare, and counts their lines. They run in the third tier."""
 
 import re
 from pathlib import Path

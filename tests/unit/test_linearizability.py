@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.linearizability import UNKNOWN, Operation, find_anomaly, growing_list, register
+from tests.support.linearizability import UNKNOWN, Operation, find_anomaly, growing_list, register
 
 
 def test_a_read_that_misses_an_acknowledged_append_is_found():

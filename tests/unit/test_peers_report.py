@@ -1,6 +1,6 @@
-"""The report of `make bench-peers` hides neither losses nor failures."""
+"""The report of `make bench NAME=peers` hides neither losses nor failures."""
 
-from tests.bench.peers.report import BEGIN, END, between_markers, markdown, show, summarize
+from bench.peers.report import BEGIN, END, between_markers, markdown, show, summarize
 
 
 def test_a_timeout_counts_as_the_longest_time():

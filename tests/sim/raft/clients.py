@@ -4,9 +4,9 @@ import itertools
 from collections.abc import Iterable
 from random import Random
 
-from tests.linearizability import Operation
 from tests.sim.raft.ledger import Ledger, Violation
 from tests.sim.raft.member import Member
+from tests.support.linearizability import Operation
 from tiflow.errors import NotLeader, OutcomeUnknown, ResourceExhausted, Unavailable
 from tiflow.raft.node import RaftNode
 

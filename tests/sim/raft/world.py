@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from random import Random
 
-from tests.linearizability import find_anomaly, growing_list, picture
 from tests.sim.raft.clients import Clients
 from tests.sim.raft.ledger import Ledger, Violation
 from tests.sim.raft.loop import Clock
@@ -11,6 +10,7 @@ from tests.sim.raft.member import Member
 from tests.sim.raft.nemesis import Nemesis
 from tests.sim.raft.network import END, Network, Wire
 from tests.sim.raft.weather import Weather
+from tests.support.linearizability import find_anomaly, growing_list, picture
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.transport import PEER_TIMEOUT_S
 

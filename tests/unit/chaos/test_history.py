@@ -1,7 +1,7 @@
 """Tests of the linearizability check of `make chaos`."""
 
-from tests.chaos.history import MISSING, a_job
-from tests.linearizability import Operation, find_anomaly
+from tests.support.linearizability import Operation, find_anomaly
+from tests.system.chaos.history import MISSING, a_job
 
 
 def history(*rows):

@@ -1,4 +1,4 @@
-"""The command line without a cluster. Its output for a real cluster is tested in tests/cluster."""
+"""The command line without a cluster. Its output for a real cluster is tested in tests/api."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""The layout of the cluster that `tiflow dev` starts. Running it is tested in tests/cluster."""
+"""The layout of the cluster that `tiflow dev` starts. Running it is tested in tests/system."""
 
 import fcntl
 import socket

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from tests.masters import Methods
+from tests.support.masters import Methods
 from tiflow.client.client import Client
 from tiflow.errors import FailedPrecondition, NotFound, TiflowError
 from tiflow.rpc import api

@@ -15,11 +15,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests import imports
-from tests.forked import Forked
-from tests.hanging import HangingShare, hanging_share
-from tests.leftovers import remove_cgroup
-from tests.ports import free_port
+from tests.support import imports
+from tests.support.forked import Forked
+from tests.support.hanging import HangingShare, hanging_share
+from tests.support.leftovers import remove_cgroup
+from tests.support.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
 from tiflow.exec.boxes import Boxes
 from tiflow.exec.sandbox.policy import Policy

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.principals import named
+from tests.support.principals import named
 from tiflow.config.executor import ExecutorConfig
 from tiflow.exec import joining
 from tiflow.rpc import certificates

@@ -1,4 +1,4 @@
-"""Which means a level of the sandbox uses on which machine. Their effects: tests/hostile/test_sandbox.py."""
+"""Which means a level of the sandbox uses on which machine. Their effects: tests/system/security/test_sandbox.py."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""docs/tutorial-job-type.md contains the files of examples/job-type. They run in tests/cluster."""
+"""docs/tutorial-job-type.md contains the files of examples/job-type. They run in tests/system."""
 
 import re
 from pathlib import Path

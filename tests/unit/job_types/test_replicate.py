@@ -1,4 +1,4 @@
-"""The parts of `replicate` that need no server. tests/replicate has the others."""
+"""The parts of `replicate` that need no server. tests/system/replicate has the others."""
 
 import re
 import sqlite3

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, run_state_machine_as_test
 from msgspec import json
 
-from tests.event_stream import cells, parse
+from tests.support.event_stream import cells, parse
 from tests.unit.sched import test_machine
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.master import change_reader, changes, feed

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.msgpack import encode
 from structlog.testing import capture_logs
 
-from tests.garbage import spoiled, spoiled_value
+from tests.support.garbage import spoiled, spoiled_value
 from tests.unit.master.test_full_queue import Stage
 from tests.unit.master.test_members import Harness
 from tests.unit.sched.support import Cluster

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.principals import named
+from tests.support.principals import named
 from tiflow.errors import Throttled
 from tiflow.master.access import limits
 from tiflow.master.access.limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Allowance, Limits

@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
-from tests.metrics import samples
+from tests.support.metrics import samples
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.master.leases import Leases
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
@@ -132,7 +132,7 @@ def test_projects_have_few_series_whose_increase_is_exact():
 
 
 async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
-    """Counts calls, because times depend on the machine. `make bench-web` measures the time."""
+    """Counts calls, because times depend on the machine. `make bench NAME=web` measures the time."""
     cluster, leases = Cluster(), Leases(5.0)
     executor, state = cluster.register(), cluster.state
     state.executors = {name: replace(executor, uid=name, name=name) for name in map(str, range(1_000))}

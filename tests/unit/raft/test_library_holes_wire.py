@@ -25,7 +25,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.poller import createPoller
 from pysyncobj.tcp_connection import CONNECTION_STATE, TcpConnection
 
-from tests.principals import named
+from tests.support.principals import named
 from tests.unit.raft.conftest import History, until
 from tests.unit.raft.groups import Clock, PlainGroup, patch_clock
 from tiflow.errors import ResourceExhausted

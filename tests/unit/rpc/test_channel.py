@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 
-from tests.cluster.harness import SLOWDOWN, eventually
-from tests.masters import Methods
+from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.masters import Methods
 from tiflow.rpc import api, channel
 from tiflow.spec.views import JobInfo, JobUpdate
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from tests.principals import named
+from tests.support.principals import named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.master.access.identity import DAYS

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.golden.test_sched_log import HERE
+from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_prune import finished, prune_all
 from tiflow.errors import FailedPrecondition, NotFound

@@ -1,0 +1,40 @@
+"""List the benchmarks, or run one: `python -m bench [NAME [ARGUMENT ...]]`."""
+
+import os
+import sys
+
+BENCHMARKS = {
+    "speed": "latency and throughput of a cluster; --against COMMIT compares two versions",
+    "failover": "how long a killed leader or executor delays tasks",
+    "executors": "recovery from faults of executors, and memory over 100,000 tasks (needs root)",
+    "framework": "recovery of long-running jobs after faults",
+    "scale": "masters with up to a million jobs and 1,000 executors",
+    "sched": "commands applied and tasks planned per second, without a cluster",
+    "raft": "consensus compared with etcd: commits, failover, large snapshots",
+    "checkpoints": "checkpoint writes per second, to the masters and to MariaDB",
+    "access": "the cost of authentication and authorization per call",
+    "web": "the REST API, metrics, event streams and the dashboard",
+    "cli": "the CPU time of each command",
+    "pool": "pools compared with other executors of concurrent.futures",
+    "data": "an array of 1 GiB for 100 tasks, large arguments, and 10,000,000 items",
+    "durable": "durable jobs: latency, steps per second, CPU time and memory",
+    "peers": "tiflow compared with Gearman, Ray, Dask, Celery and Dramatiq",
+    "cvs": "the job type cvs compared with rsync",
+    "replicate": "the job type replicate compared with mysqldump, and changes per second",
+}
+
+
+def main(args: list[str]) -> None:
+    if not args or args[0] in ("-h", "--help"):
+        print('Usage: make bench NAME=name [ARGS="arguments"]\n')
+        for name, summary in BENCHMARKS.items():
+            print(f"  {name:12} {summary}")
+        return
+    name, *arguments = args
+    if name not in BENCHMARKS:
+        sys.exit(f"There is no benchmark {name!r}. Choose from: {', '.join(BENCHMARKS)}")
+    os.execv(sys.executable, [sys.executable, "-m", f"bench.{name}", *arguments])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

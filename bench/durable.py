@@ -1,0 +1,123 @@
+"""Measures durable jobs on three masters and one executor against their goals.
+
+`python -m bench.durable [latency] [steps] [replay] [waiting]`; MASTERS=1 has faster commits.
+"""
+
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import tiflow
+from bench.processes import cpu_s, tree
+from tests.support.cluster import Cluster, eventually
+
+MASTERS, SLOTS = int(os.environ.get("MASTERS", "3")), 16
+WAITING = 10_000
+
+
+@tiflow.task
+def add(a, b):
+    return a + b
+
+
+@tiflow.job
+def in_a_row(steps):
+    total = 0
+    for _ in range(steps):
+        total = add(total, 1)
+    return total
+
+
+@tiflow.job
+def in_parallel(steps):
+    return sum(tiflow.gather(add.map([0] * steps, [1] * steps)))
+
+
+@tiflow.job
+def chained(steps):
+    total = 0
+    for _ in range(steps):
+        total = add.submit(total, 1)
+    return total
+
+
+@tiflow.job
+def waiter(steps):
+    return in_a_row(steps) + tiflow.wait_for_signal("go")
+
+
+def median_ms(action: Callable[[], object], rounds: int = 200) -> float:
+    times = []
+    for _ in range(rounds):
+        began = time.perf_counter()
+        action()
+        times.append(time.perf_counter() - began)
+    return 1e3 * statistics.median(times)
+
+
+def latency(cluster: Cluster, client: tiflow.Client) -> None:
+    job = waiter.submit(0)
+    print(f"a commit, as a client sees it: {median_ms(lambda: job.signal('other')):.1f} ms")
+    job.cancel()
+    print(f"a plain job of one task: {median_ms(lambda: client.run(add, 1, 2)):.1f} ms")
+    print(f"a job of no steps: {median_ms(lambda: in_a_row.submit(0).result()):.1f} ms")
+    print(f"a job of three steps: {median_ms(lambda: in_a_row.submit(3).result()):.1f} ms (goal: 15)")
+
+
+def run(function: tiflow.Job, steps: int) -> int:
+    return function.submit(steps).result()
+
+
+def steps(cluster: Cluster, client: tiflow.Client) -> None:
+    rows = (in_a_row, 1, 2_000), (in_a_row, SLOTS, 1_000), (in_a_row, 600, 10), (in_a_row, 600, 3)
+    for function, jobs, each in (*rows, (in_parallel, 1, 20_000), (chained, 1, 500)):
+        began, used = time.perf_counter(), cpu_s(tree(os.getpid()))
+        with ThreadPoolExecutor(2 * SLOTS) as threads:
+            assert list(threads.map(run, [function] * jobs, [each] * jobs)) == [each] * jobs
+        took, used, count = time.perf_counter() - began, cpu_s(tree(os.getpid())) - used, jobs * each
+        print(
+            f"{jobs} x {function.__name__}({each}): {count / took:,.0f} steps/s (goal: 1,000), "
+            f"{1e3 * used / count:.2f} ms of CPU per step (goal: 2)"
+        )
+
+
+def replay(cluster: Cluster, client: tiflow.Client) -> None:
+    job = waiter.submit(count := 10_000)
+    eventually(lambda: "signal go" in "".join(job.info().waiting), within_s=300)
+    began = time.perf_counter()
+    job.signal("go", 0)
+    assert job.result() == count
+    print(f"a replay: {1e6 * (time.perf_counter() - began) / count:.0f} µs per step")
+
+
+def waiting(cluster: Cluster, client: tiflow.Client) -> None:
+    def resident_mb() -> list[float]:
+        pages = (int(Path(f"/proc/{cluster.pid(name)}/statm").read_text().split()[1]) for name in cluster.masters)
+        return [count * os.sysconf("SC_PAGE_SIZE") / 1e6 for count in pages]
+
+    before = resident_mb()
+    with ThreadPoolExecutor(SLOTS) as threads:
+        jobs = list(threads.map(waiter.submit, [2] * WAITING))
+    for job in jobs[-2 * SLOTS :]:
+        eventually(lambda job=job: job.steps().total == 3, within_s=600)
+    eventually(lambda: not any(executor.running for executor in client.executors()), within_s=600)
+    grown = ", ".join(f"{now - then:.0f}" for now, then in zip(resident_mb(), before, strict=True))
+    print(f"{WAITING:,} waiting jobs: the masters have grown by {grown} MB (goal: 100)")
+    print(f"a job of three steps beside them: {median_ms(lambda: in_a_row.submit(3).result()):.1f} ms")
+
+
+def main() -> None:
+    parts = {part.__name__: part for part in (latency, steps, replay, waiting)}
+    for name in sys.argv[1:] or parts:
+        # with a variable, the processes are not forked from this one, so they have their own memory
+        with Cluster(MASTERS, 1, SLOTS, env={"BENCH": "1"}) as cluster, tiflow.cluster(cluster.master_addrs) as it:
+            sys.path[:] = [entry for entry in sys.path if entry != os.getcwd()]  # the jobs need none of the tests
+            parts[name](cluster, it.client)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,71 @@
+"""Installs the peers below .tools/peers. Needs no root and starts no service."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+TOOLS = REPOSITORY / ".tools" / "peers"
+REQUIREMENTS = Path(__file__).with_name("requirements")
+COMMAND_S_MAX = 600
+
+
+class InstallError(Exception):
+    pass
+
+
+def python_environment(name: str) -> Path:
+    """Create a virtual environment from requirements/NAME.txt, unless it is up to date. Return its Python."""
+    directory, requirements = TOOLS / name, REQUIREMENTS / f"{name}.txt"
+    python, stamp = directory / "bin" / "python", directory / "installed"
+    wanted = f"{sys.version}\n{requirements.read_text()}"
+    if not stamp.exists() or stamp.read_text() != wanted:
+        print(f"installing {name}", file=sys.stderr)
+        _run(sys.executable, "-m", "venv", "--clear", "--without-pip", directory)
+        _run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "-r", requirements)
+        stamp.write_text(wanted)
+    return python
+
+
+def debian_package(name: str) -> dict[str, str]:
+    """Unpack a package and the dependencies that this machine lacks. Return the variables to run its programs."""
+    directory = TOOLS / name
+    root, stamp = directory / "root", directory / "installed"
+    if not stamp.exists():
+        print(f"installing {name}", file=sys.stderr)
+        shutil.rmtree(directory, ignore_errors=True)
+        for archive in _download(name, directory / "apt"):
+            _run("dpkg", "-x", archive, root)
+        shutil.rmtree(directory / "apt")
+        stamp.touch()
+    libraries = [*root.glob("usr/lib/*-linux-*"), *root.glob("lib/*-linux-*")]
+    return {
+        "PATH": f"{root}/usr/bin:{root}/usr/sbin:{os.environ['PATH']}:/usr/sbin",
+        "LD_LIBRARY_PATH": ":".join(map(str, libraries)),
+    }
+
+
+def _download(name: str, cache: Path) -> list[Path]:
+    lists = TOOLS / "apt-lists"  # those of the system may be missing or stale, and only root can update them
+    for directory in lists, cache / "archives":
+        (directory / "partial").mkdir(parents=True, exist_ok=True)
+    apt = ["apt-get", "-qq", f"-oDir::State::lists={lists}", f"-oDir::Cache={cache}", "-oDebug::NoLocking=1"]
+    _run(*apt, "update")
+    _run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", name)
+    # the programs of redis-server are links into redis-tools, which apt skips if it is installed
+    if name == "redis-server":
+        _run(*apt, "install", "--download-only", "--reinstall", "--no-install-recommends", "redis-tools")
+    return list(cache.glob("archives/*.deb"))
+
+
+def _run(*command: str | Path) -> None:
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise InstallError(str(error)) from None
+    if done.returncode:
+        raise InstallError(done.stderr.strip().rpartition("\n")[2] or f"{command[0]}: exit code {done.returncode}")

@@ -1,0 +1,107 @@
+"""Runs the systems in turns. Each trial has new processes and a time limit, and leaves nothing behind."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench import processes
+from bench.peers import install, trial
+from bench.peers.catalog import CATALOG
+from bench.peers.measurements import CLIENTS, MEASUREMENTS, TOO_LATE, Figures
+from tests.support.leftovers import remove_cgroup
+
+TRIAL_S_MAX = 90
+STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+SCRATCH = "/var/tmp"  #: /tmp may be in memory, where fsync is free
+
+
+def measure(names: Sequence[str], rounds: int) -> dict[str, list[Figures]]:
+    """Install and measure systems. Return the figures of each round by the name of the system."""
+    processes.adopt_orphans()
+    for one in STOP_SIGNALS:
+        signal.signal(one, signal.default_int_handler)
+    results: dict[str, list[Figures]] = {name: [] for name in names}
+    installed = {}
+    for name in names:
+        try:
+            installed[name] = _install(name)
+        except install.InstallError as error:
+            results[name].append({"error": f"installation failed: {error}"})
+        finally:
+            processes.kill_descendants()
+    for number in range(1, rounds + 1):
+        for name, (python, variables) in installed.items():
+            began_s, log = time.monotonic(), install.TOOLS / "logs" / f"{name}-{number}.log"
+            command = [python, "-m", trial.__name__, CATALOG[name].adapter, *_measurements(results[name])]
+            figures = _trial(command, variables, log)
+            results[name].append(figures)
+            outcome = f"failed, see {log}" if "error" in figures else f"{time.monotonic() - began_s:.0f} s"
+            print(f"round {number} of {rounds}, {name}: {outcome}", file=sys.stderr)
+    return results
+
+
+def _install(name: str) -> tuple[str, dict[str, str]]:
+    entry = CATALOG[name]
+    python = install.python_environment(entry.environment) if entry.environment else sys.executable
+    return str(python), install.debian_package(entry.package) if entry.package else {}
+
+
+def _measurements(earlier: list[Figures]) -> list[str]:
+    """Leave out faults from which the system did not recover in the first round: they use the whole time limit."""
+    first = earlier[0] if earlier else {}
+    skipped = {
+        "killed_worker": first.get("worker_killed_s") == TOO_LATE,
+        "killed_scheduler": first.get("scheduler_killed_s") == TOO_LATE or first.get("tasks_lost") == CLIENTS,
+    }
+    return [name for name in MEASUREMENTS if not skipped.get(name)]
+
+
+def _trial(command: list[str], variables: dict[str, str], log: Path) -> Figures:
+    log.parent.mkdir(parents=True, exist_ok=True)
+    directory = Path(tempfile.mkdtemp(prefix="peers-", dir=SCRATCH))
+    try:
+        (directory / trial.OUTPUT).touch()
+        figures = _run(command, variables, directory, log)
+        for line in (directory / trial.OUTPUT).read_text().splitlines():
+            figures |= json.loads(line)
+        return figures
+    finally:
+        _clean_up(directory)
+
+
+def _run(command: list[str], variables: dict[str, str], directory: Path, log: Path) -> Figures:
+    """Run a trial. Return an error if it crashed or hung."""
+    own = {"PYTHONPATH": str(install.REPOSITORY), "TMPDIR": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
+    try:
+        with log.open("wb") as output:
+            code = subprocess.call(
+                command,
+                cwd=directory,
+                env=os.environ | variables | own,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                timeout=TRIAL_S_MAX,
+                start_new_session=True,
+            )
+    except subprocess.TimeoutExpired:
+        return {"error": f"the round did not end within {TRIAL_S_MAX} s"}
+    except OSError as error:
+        return {"error": str(error)}
+    return {"error": f"the client exited with code {code}"} if code else {}
+
+
+def _clean_up(directory: Path) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # a second Ctrl-C must not interrupt this
+    processes.kill_descendants()
+    for identity in directory.glob("*/executor.json"):
+        remove_cgroup(identity.parent)
+    shutil.rmtree(directory, ignore_errors=True)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)

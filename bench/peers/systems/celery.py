@@ -1,0 +1,39 @@
+"""Celery with Redis."""
+
+import sys
+from collections.abc import Sequence
+
+import celery
+from celery.result import AsyncResult
+
+from bench.peers.system import Client
+from bench.peers.systems.redis import URL, OnRedis
+from bench.peers.task import Item, work
+
+app = celery.Celery(broker=URL, backend=URL)
+app.conf.update(
+    task_acks_late=True,
+    worker_prefetch_multiplier=0,
+    worker_enable_remote_control=False,
+    broker_transport_options={"visibility_timeout": 5, "unacked_restore_interval": 1, "unacked_restore_throttle": 1},
+)
+task = app.task(work)
+
+
+class CeleryClient(Client):
+    def submit(self, items: Sequence[Item]) -> list[AsyncResult]:
+        return [task.delay(item) for item in items]
+
+    def fetch(self, handle: list[AsyncResult]) -> list[Item]:
+        return [result.get() for result in handle]
+
+
+class Celery(OnRedis):
+    library_version = celery.__version__
+
+    def worker_command(self) -> list[str]:
+        options = ["--pool=solo", "--concurrency=1", "--without-gossip", "--without-mingle", "--without-heartbeat"]
+        return [sys.executable, "-m", "celery", f"--app={__name__}:app", "worker", *options]
+
+    def connect(self) -> Client:
+        return CeleryClient()

@@ -1,0 +1,40 @@
+"""One round of one system, in the Python environment of that system.
+
+Arguments: the adapter as MODULE:CLASS, and the names of the measurements. Figures go to a file after each
+measurement, so they survive a later failure.
+"""
+
+import json
+import os
+import pkgutil
+import sys
+import traceback
+
+from bench import processes
+from bench.peers.measurements import MEASUREMENTS, Figures, wait_for_workers
+
+OUTPUT = "figures.jsonl"
+
+
+def record(figures: Figures) -> None:
+    with open(OUTPUT, "a") as file:
+        print(json.dumps(figures), file=file)
+
+
+def main(adapter: str, *names: str) -> None:
+    processes.adopt_orphans()
+    try:
+        system = pkgutil.resolve_name(f"bench.peers.systems.{adapter}")()
+        record({"version": system.version})
+        client = system.connect()
+        wait_for_workers(client)
+        for name in names:
+            record(MEASUREMENTS[name](system, client))
+    except Exception as error:  # noqa: BLE001  reported in the table
+        traceback.print_exc()
+        record({"error": f"{type(error).__name__}: {error}"})
+    os._exit(0)  # clients may wait forever for a killed scheduler
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,449 @@
+"""`tiflow.job` as users see it. `test_durable_faults.py` and the simulator inject faults."""
+
+import asyncio
+import concurrent.futures
+import functools
+import importlib
+import os
+import socket
+import subprocess
+import sys
+import time
+import urllib.error
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.work.durable import Basket, crash_once, fail_unless, fill, flaky, note, replay, run, same, wait_for
+
+LONG_S = 60 * SLOWDOWN
+
+
+@pytest.fixture(autouse=True)
+def client(cluster: Cluster) -> Iterator[tiflow.Client]:
+    with tiflow.cluster(cluster.master_addrs) as connected:
+        yield connected.client
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Path:
+    (tmp_path / "log").touch()
+    return tmp_path / "log"
+
+
+def names(log: Path) -> list[str]:
+    return log.read_text().split()[::2]
+
+
+def result(function, *args):
+    return run.submit(function, *args).result(timeout_s=LONG_S)
+
+
+def suspended(job: tiflow.JobHandle, reason: str) -> None:
+    eventually(lambda: reason in "".join((info := job.info()).waiting) and not info.groups[0].running, within_s=30)
+
+
+def test_a_job_continues_after_a_crash_and_a_wait_without_repeating_recorded_steps(client: tiflow.Client, log: Path):
+    def order():
+        print(os.getpid(), file=(log.parent / "pids").open("a"), flush=True)
+        first = note(log, "first")
+        try:
+            return first, crash_once(log), tiflow.wait_for_signal("go"), tiflow.wait_for_signal("go"), first
+        finally:
+            note(log, "finally")
+
+    job = run.submit(order)
+    suspended(job, "step 3: signal go, at test_durable.py:")
+    pids = (log.parent / "pids").read_text().split()
+    eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
+    assert not any(executor.running for executor in client.executors())
+    job.pause()
+    client.signal(job.id, "go", {1, 2})
+    job.signal("other")
+    job.signal("go", "second")
+    job.resume()
+
+    first, step, *signals, again = job.result(timeout_s=LONG_S)
+    assert log.read_text().splitlines() == ["first 1", "crash 1", "crash 2", "finally 3"]
+    assert (first, step.job_id, step.number, step.attempt, signals) == (again, job.id, 2, 2, [{1, 2}, "second"])
+    with pytest.raises(tiflow.FailedPrecondition, match="no more signals"):
+        job.signal("go")
+
+
+def test_a_chain_of_futures_runs_in_the_scheduler_while_the_function_has_no_process(log: Path, tmp_path: Path):
+    def chain():
+        print("run", file=(tmp_path / "runs").open("a"), flush=True)
+        last = wait_for.submit(tmp_path / "gate", 0)
+        for _ in range(20):
+            last = same.submit(last)
+        parts = same.map([last] * 3)
+        return wait_for.submit(tmp_path / "end", note.submit(log, "sum", *parts))
+
+    job = run.submit(chain)
+    suspended(job, "for step 26: call wait_for")
+    (tmp_path / "gate").touch()
+    eventually(lambda: names(log) == ["sum"], within_s=30)
+    assert (tmp_path / "runs").read_text() == "run\n"
+    (tmp_path / "end").touch()
+    assert 0 <= job.result(timeout_s=LONG_S) < 1
+
+
+def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):
+    def caught(failures):
+        try:
+            outcome = flaky(log, failures)
+        except ConnectionError as error:
+            outcome = error
+        replay()
+        return outcome
+
+    assert isinstance(key := result(caught, 2), str)
+    assert log.read_text().splitlines() == ["flaky 1", "flaky 2", "flaky 3"]
+    log.write_text("")
+    assert isinstance(error := result(caught, 3), ConnectionError)
+    assert (names(log), error.args[0] != key) == (["flaky"] * 3, True)
+
+
+def test_what_depends_on_timing_is_the_same_in_a_replay(tmp_path: Path):
+    def race():
+        slow, fast = wait_for.submit(tmp_path / "gate", "slow"), same.submit("fast")
+        seen = [future.result() for future in tiflow.wait([slow, fast], return_when="FIRST_COMPLETED").done]
+        seen += [slow.done(), len(tiflow.wait([slow], timeout=0.01).not_done)]
+        for too_early in (lambda: slow.result(0.01), lambda: tiflow.wait_for_signal("never", 0.01)):
+            with pytest.raises(TimeoutError):
+                too_early()
+        tiflow.task(Path.touch)(tmp_path / "gate")
+        seen += [future.result() for future in tiflow.as_completed([slow, fast])]
+        same(seen)  # a replay compares the arguments
+        replay()
+        return seen
+
+    assert result(race) == ["fast", False, 1, "fast", "slow"]
+
+
+@pytest.mark.parametrize(
+    ("second_time", "message"),
+    [
+        (
+            lambda: same("b"),
+            r"step 2 was call same at test_durable.py:\d+, and now is call same at .* other arguments",
+        ),
+        (lambda: tiflow.sleep(1), r"step 2 was call same at .*, and now is sleep at test_durable.py:\d+"),
+        (lambda: sys.exit("early"), "step 2 was call same at .*, and now is SystemExit: early"),
+    ],
+    ids=["arguments", "kind", "end"],
+)
+def test_a_replay_that_differs_fails_and_harms_nothing(log: Path, tmp_path: Path, second_time, message: str):
+    def unsteady():
+        note(log, "first")
+        try:
+            second_time() if (tmp_path / "changed").exists() else same("a")
+            tiflow.wait_for_signal("go")
+        except Exception:  # noqa: BLE001
+            note(log, "undo")
+        return note(log, "last")
+
+    job = run.submit(unsteady)
+    suspended(job, "signal go")
+    (tmp_path / "changed").touch()
+    job.signal("go")
+    with pytest.raises(tiflow.TaskFailed, match=message):
+        job.result(timeout_s=LONG_S)
+    (tmp_path / "changed").unlink()
+    job.retry()
+    job.result(timeout_s=LONG_S)
+    assert names(log) == ["first", "last"]
+
+
+def test_a_retry_repeats_the_failed_steps_of_a_job_and_its_children_unless_it_has_reacted(log: Path, tmp_path: Path):
+    gate = tmp_path / "gate"
+
+    def child():
+        note(log, "child")
+        return fail_unless(log, "in-child", gate)
+
+    def parent():
+        try:
+            fail_unless(log, "handled", gate)
+        except LookupError:
+            note(log, "refund")
+        return tiflow.gather([same.submit(fail_unless.submit(log, "input", gate)), run.submit(child)])
+
+    job = run.submit(parent)
+    with pytest.raises(LookupError, match="input"):
+        job.result(timeout_s=LONG_S)
+    assert job.info().error == "LookupError: input"
+    gate.touch()
+    job.retry()
+
+    assert job.result(timeout_s=LONG_S) == ["input", "in-child"]
+    assert sorted(names(log)) == ["child", "handled", "in-child", "in-child", "input", "input", "refund"]
+
+
+def test_a_failure_that_nothing_reads_fails_the_job(log: Path, tmp_path: Path):
+    with pytest.raises(LookupError, match="unread"):
+        result(lambda: same.submit(fail_unless.submit(log, "unread", tmp_path / "gate")) and None)
+    with pytest.raises(tiflow.TaskFailed, match="timed out"):
+        result(lambda: wait_for.options(timeout=0.1, retries=0)(tmp_path / "gate"))
+
+
+def test_a_call_that_was_submitted_runs_although_the_function_raises(log: Path):
+    with pytest.raises(ZeroDivisionError):
+        result(lambda: note.submit(log, "clean-up") and 1 / 0)
+    assert names(log) == ["clean-up"]
+
+
+def test_cancel_stops_steps_and_children_and_runs_no_finally(client: tiflow.Client, log: Path, tmp_path: Path):
+    def parent():
+        try:
+            run.options(id="canceled-child").submit(tiflow.sleep, "1d")
+            note(log, "before")
+            wait_for(tmp_path / "gate")
+        finally:
+            note(log, "finally")
+
+    job = run.submit(parent)
+    eventually(lambda: names(log), within_s=30)
+    job.cancel()
+
+    assert [client.wait(id, timeout_s=LONG_S).state for id in (job.id, "canceled-child")] == ["Canceled"] * 2
+    assert names(log) == ["before"]
+
+
+def test_large_values_copies_async_tasks_and_limits():
+    @tiflow.task
+    async def double(x):
+        await asyncio.sleep(0)
+        return 2 * x
+
+    @tiflow.task(max_workers=1)
+    def span():
+        return time.time(), time.sleep(0.02) or time.time()
+
+    def job(data):
+        basket, large = Basket([]), same.submit(data)
+        fill(basket)
+        sizes = [tiflow.task(len).submit(large), len(same(data)), run.submit(len, large), asyncio.run(double(2))]
+        spans = tiflow.gather([span.submit() for _ in range(4)])
+        replay()
+        return basket, sizes, spans, large
+
+    assert result(same, data := os.urandom(100_000)) == data  # the next job may get the same process
+    basket, sizes, spans, large = result(job, data := os.urandom(300_000))
+    assert (basket, sizes, large) == (Basket([]), [300_000] * 3 + [4], data)
+    assert (times := [at for both in spans for at in both]) == sorted(times)
+
+
+def test_thousands_of_steps_and_more_groups_than_a_job_can_have():
+    def job():
+        total = tiflow.task(sum).submit(same.map(range(2_500)))
+        for _ in range(120):
+            total = same.submit(total)
+            same(0)  # sends the group
+        return total
+
+    assert result(job) == sum(range(2_500))
+
+
+def test_a_job_keeps_its_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "prices.py").write_text(f"PRICE = 1  # {os.urandom(5_000).hex()}\n")  # too large for the log
+    (tmp_path / "kept.py").write_text(
+        "import tiflow, prices\n@tiflow.job\ndef order():\n  tiflow.wait_for_signal('go')\n  return prices.PRICE\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    job = importlib.import_module("kept").order.submit()
+    del sys.modules["kept"], sys.modules["prices"]
+    suspended(job, "signal go")
+    (tmp_path / "prices.py").write_text("PRICE = 20\n")
+    (tmp_path / "kept.py").unlink()
+    job.signal("go")
+
+    assert job.result(timeout_s=LONG_S) == 1
+
+
+def test_a_job_gets_a_module_that_was_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "reloaded.py").write_text("def price(): return 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module("reloaded")
+    assert result(module.price) == 1
+    (tmp_path / "reloaded.py").write_text("def price(): return 20")
+    assert result(importlib.reload(module).price) == 20
+    del sys.modules["reloaded"]
+
+
+def test_steps_get_closures_as_they_were_and_a_replay_compares_them(tmp_path: Path):
+    def squares():
+        square, futures = tiflow.task(lambda: number * number), []
+        for number in range(3):  # noqa: B007
+            futures += [square.submit()]
+        return futures
+
+    def unsteady():
+        tiflow.task(functools.partial(str, time.time()))()
+        replay()
+
+    assert result(squares) == [0, 1, 4]
+    with pytest.raises(tiflow.TaskFailed, match="other arguments"):
+        result(unsteady)
+
+
+def test_a_job_can_catch_a_taken_id_and_an_exception_that_has_a_connection():
+    def refuse():
+        raise urllib.error.HTTPError("http://127.0.0.1/", 503, "busy", None, socket.socket().makefile("rb"))
+
+    def job():
+        children = [run.options(id="only-once").submit(int) for _ in range(2)]
+        return children[0], type(children[1].exception()), tiflow.task(refuse).submit().exception().code
+
+    assert result(job) == (0, tiflow.AlreadyExists, 503)
+
+
+def test_a_job_follows_a_failure_and_a_retry_begins_a_timeout_again(client: tiflow.Client, log: Path, tmp_path: Path):
+    alarm = tiflow.job(lambda event: event["error"])
+
+    def collect():
+        first = same.submit(1)
+        last = tiflow.task(lambda _: fail_unless(log, "down", tmp_path / "gate")).submit(first)
+        return [same(one.result()) for one in tiflow.as_completed([first, last], timeout=30)]
+
+    job = run.options(on_failure=alarm).submit(collect)
+    assert job.wait().state == "Failed"
+    assert client.result(job.info().follow_up.id) == "LookupError: down"
+    began_at_ms = job.steps().steps[2].began_at_ms
+    (tmp_path / "gate").touch()
+    job.retry()
+
+    assert job.result(timeout_s=LONG_S) == [1, "down"]
+    assert job.steps().steps[2].began_at_ms > began_at_ms
+
+
+def test_a_follow_up_need_not_take_the_event(client: tiflow.Client):
+    job = run.options(on_success=tiflow.job(lambda *, channel="ops": channel)).submit(int)
+    job.wait()
+    assert client.result(job.info().follow_up.id) == "ops"
+
+
+def test_what_a_step_changes_in_its_closure_is_not_compared():
+    def job():
+        calls, misses, cache = 0, 0, {}
+
+        def count_miss():
+            nonlocal misses
+            misses += 1
+
+        @tiflow.task
+        def remember(key):
+            nonlocal calls
+            calls += 1
+            count_miss()
+            print(misses)
+            return cache.setdefault(key, key)
+
+        return remember(1), remember(2), tiflow.sleep(1.1)
+
+    assert result(job) == (1, 2, None)
+
+
+def test_a_job_that_raises_does_not_wait_for_calls_that_need_a_child():
+    def job():
+        same.submit(same.submit(run.submit(tiflow.wait_for_signal, "never")))
+        raise KeyError("out of stock")
+
+    with pytest.raises(KeyError, match="out of stock"):
+        result(job)
+
+
+@pytest.mark.parametrize("cause", ["timeout", "sibling"])
+def test_a_retry_after_a_refund_repeats_no_failure_that_the_job_has_not_seen(log: Path, tmp_path: Path, cause: str):
+    def order():
+        charge = tiflow.task(lambda _: fail_unless(log, "charge", tmp_path / "gate"))
+        charged = charge.submit(wait_for.submit(tmp_path / "refunded"))
+        try:
+            charged.result(timeout=0) if cause == "timeout" else tiflow.task(int)("sibling")
+        finally:
+            tiflow.task(lambda: (tmp_path / "refunded").touch())()
+
+    job = run.submit(order)
+    assert job.wait().state == "Failed"
+    job.retry()
+
+    assert job.wait().state == "Failed"
+    assert names(log) == ["charge"]
+
+
+def test_a_job_that_defines_a_class_is_refused():
+    def job():
+        class Declined(Exception):
+            pass
+
+    with pytest.raises(TypeError, match="cannot define a class"):
+        tiflow.job(job)
+
+
+def in_a_thread():
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        return pool.submit(same, 1).result()
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (in_a_thread, "only the thread of a durable job"),
+        (lambda: concurrent.futures.wait([same.submit(1)]), "tiflow.wait"),
+        (lambda: tiflow.task(tiflow.wait_for_signal)("go"), "only the function of a job gets signals"),
+        (lambda: same.submit(one for one in ()).result(), "cannot pickle 'generator'"),
+        (lambda: same.options(secrets={"A": "default/missing"})(1), "step 1, call same at .*missing"),
+        (lambda: tiflow.sleep("soon"), 'duration = "soon": is not a duration'),
+    ],
+    ids=["thread", "wait", "signal", "pickle", "secret", "duration"],
+)
+def test_a_mistake_in_a_job_is_named(function, message: str):
+    with pytest.raises(Exception, match=message):
+        result(function)
+
+
+def test_the_tutorial_shows_the_example():
+    code = (REPOSITORY / "examples/shop.py").read_text().split("\n", 2)[2]
+    assert code in (REPOSITORY / "docs/durable-jobs.md").read_text()
+
+
+SCRIPT = """
+import dataclasses, smtplib, tiflow, wsgiref.util
+
+SEEN, PADDING = [], "{padding}"
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+@tiflow.task
+def move(point):
+    return Point(point.x + bool(PADDING))
+
+@tiflow.job
+def walk(point, depth):
+    SEEN.append(depth)
+    point = move(move.submit(point))
+    tiflow.sleep(0.1)
+    assert isinstance(point, Point) and SEEN == [depth]
+    return walk.submit(point, depth - 1) if depth else point
+
+@tiflow.task
+def refuse():
+    raise smtplib.SMTPSenderRefused(550, *[wsgiref.util.guess_scheme({{}}) for _ in range(2)])
+
+with tiflow.cluster():
+    error = refuse.submit().exception()
+    assert (error.args, error.errno) == ((550, "http", "http"), None), error
+    assert [walk.submit(Point(0), 1).result() for _ in range(2)] == [Point(4)] * 2
+"""
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluster: Cluster, size: int):
+    script = SCRIPT.format(padding=os.urandom(size).hex())
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-"], input=script, text=True, env=environment, check=True)

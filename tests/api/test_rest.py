@@ -1,0 +1,173 @@
+"""The REST API of real masters."""
+
+import json
+import re
+import time
+from base64 import b64decode, b64encode
+from typing import Any
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually
+from tests.support.rest import WAITS, Http
+from tiflow.web.routes import ROUTES
+
+#: a request to each route that changes nothing
+EACH = [(route.method, re.sub(r"{\w+}", "none", route.path)) for route in ROUTES]
+BODIES = {"leader/resign": {"to": "none"}, "jobs": WAITS | {"project": "missing"}}
+
+
+@pytest.fixture
+def http(cluster: Cluster) -> Http:
+    """A follower."""
+    return Http.of(cluster, min(set(cluster.masters) - {cluster.wait_leader()}))
+
+
+def test_a_job_is_submitted_read_retried_and_deleted(http: Http):
+    group = {"argv": ["test", "{item}", "!=", "y"], "items": list("xyz"), "attempts": 1, "env": {"A": "hidden"}}
+    body = {"group": [group | {"name": name} for name in "ab"]}
+    job, again = (http("POST", "jobs", body, idempotency_key="once") for _ in range(2))
+    path = f"jobs/{job['id']}"
+
+    ended = http("GET", f"{path}?wait=30s&include_config=true")
+
+    assert (again["uid"], ended["state"], ended["error"]["code"]) == (job["uid"], "Failed", "JOB_FAILED")
+    assert ended["spec"]["groups"][0]["work"]["env"] == {"A": "******"}
+    assert http.all(f"{path}/tasks?page_size=2", "tasks", "item") == list("xyzxyz")
+    assert http.all(f"{path}/tasks?group=a&start=1", "tasks", "item") == list("yz")
+    assert http.all(f"{path}/tasks?page_size=1&state=succeeded&group=b", "tasks", "group", "index") == ["b/0", "b/2"]
+    http("POST", f"{path}/retry", {"group": "a"})
+    http("GET", f"{path}?wait=30s")
+    assert "retried/admin" in http.all(f"{path}/events?page_size=2", "events", "kind", "by")
+    assert (http("DELETE", path), http.send("GET", path)[0]) == ({}, 404)
+    assert http.send("POST", "jobs", body, idempotency_key="once")[0] == 409
+
+
+def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
+    http("PUT", "projects/paged", {"weight": 2})
+    for number, action in enumerate(("pause", "cancel", "resume", "pause", "pause", "cancel")):
+        http("POST", "jobs", WAITS | {"id": f"p{number}", "project": "paged"})
+        http("POST", f"jobs/p{number}/{action}")
+
+    for query, numbers in {"project=paged": "543210", "state=Paused&state=Canceled": "54310", "q=p2": "2"}.items():
+        for size in (1, 2, 5_000):
+            ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
+            assert "".join(id[1] for id in ids if id[0] == "p") == numbers
+    first = http("GET", "jobs?state=Paused&page_size=1")
+    assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
+
+
+def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
+    items = [-1 if index in (4_095, 4_096, 9_000) else 1 for index in range(9_001)]
+    http("POST", "jobs", {"id": "rare", "function": "math:sqrt", "items": items, "attempts": 1})
+    http("POST", "jobs/rare/clone", {"new_id": "again"})
+    assert [http("GET", f"jobs/{id}?wait=30s")["state"] for id in ("rare", "again")] == ["Failed"] * 2
+
+    page = http("GET", "jobs/again/tasks?state=failed&state=waiting")
+
+    assert ([task["index"] for task in page["tasks"]], page["next_page_token"]) == ([4_095, 4_096, 9_000], "")
+    assert http("GET", "search?q=again/9000")["hits"][0] == {
+        "kind": "task",
+        "name": "again/main/9000",
+        "state": "failed",
+    }
+
+
+def test_many_failed_runs_of_a_schedule_hide_no_other_failure(http: Http):
+    def failed() -> list[str]:
+        return [
+            one["name"].partition("-")[0] for one in http("GET", "overview")["problems"] if one["state"] == "failed"
+        ]
+
+    for id in ("early", *(f"often-20300101T{number:06}Z" for number in range(101))):
+        http("POST", "jobs", WAITS | {"id": id, "queue-timeout": "1ms"})
+    http("GET", f"jobs/{id}?wait=30s")
+
+    assert (failed().count("often"), failed().count("early")) == (1, 1)
+    http("DELETE", "jobs/early")
+    assert "early" not in failed()
+
+
+def test_a_repeated_trigger_starts_one_run_which_a_changed_schedule_keeps(http: Http):
+    http("POST", "schedules", {"name": "s", "cron": "0 0 29 2 *", "job": WAITS})
+    first = http("POST", "schedules/s/trigger", idempotency_key="k")
+    eventually(lambda: http("GET", "masters")["masters"][0]["clock_at_ms"] > first["submitted_at_ms"] + 1_000)
+    assert http("POST", "schedules/s/trigger", idempotency_key="k")["id"] == first["id"]
+
+    changed = http("PUT", "schedules/s", {"cron": "0 0 1 1 *", "job": WAITS})
+    assert [run["id"] for run in changed["runs"]] == http.all("jobs?schedule=s", "jobs", "id") == [first["id"]]
+    assert time.gmtime(changed["next_at_ms"] / 1_000).tm_yday == 1
+
+
+def test_a_dry_run_and_an_unexpected_number_of_jobs_change_nothing(http: Http):
+    job, bulk = (
+        WAITS | {"labels": {"team": "x"}},
+        {"action": "cancel", "filter": {"label": ["team=x"]}, "reason": "why"},
+    )
+    assert "nowhere" in http("POST", "jobs?dry_run=true", job)["waiting"][0]
+    for id in ("other", "bulk"):
+        http("POST", "jobs", job | {"id": id})
+    assert http.send("POST", "jobs?dry_run=true", job | {"id": "bulk"})[0] == 409
+    assert http("POST", "jobs/bulk?dry_run=true", bulk)["ids"] == ["bulk", "other"]
+    assert [http.send("POST", "jobs/bulk", bulk | more)[0] for more in ({}, {"expect": 1})] == [400, 409]
+    assert http("GET", "jobs/bulk")["state"] == "Created"
+
+    assert http("POST", "jobs/bulk", bulk | {"expect": 2})["errors"] == {}
+
+    assert "canceling/why" in http.all("jobs/bulk/events?", "events", "kind", "message")
+    assert list(http("POST", "jobs/bulk", {"action": "delete", "ids": ["bulk", "none"]})["errors"]) == ["none"]
+
+
+def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
+    selectors = [{"label": "zone", "target": "eu", "op": "Eq"}]
+    config = b64encode(b'{"source-url": "http://user:hidden@host/", "password": "hidden"}').decode()
+    http("POST", "jobs", {"id": "engine", "type": "FakeJob", "config": config, "selectors": selectors})
+
+    job = http("GET", "jobs/engine?include_config=true")
+
+    assert job.items() >= {"type": "FakeJob", "state": "Created", "error": None, "selectors": selectors}.items()
+    assert json.loads(b64decode(job["config"])) == {"source-url": "http://user:******@host/", "password": "******"}
+    assert http.all("jobs?type=FakeJob", "jobs", "id") == ["engine"]
+    assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
+    leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]
+    assert leaders == [http("GET", "leader")["advertise_addr"]] == [cluster.addresses[cluster.wait_leader()]]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status", "text"),
+    [
+        ("POST", "jobs", {"argv": ["true"], "atempts": 2}, 400, "did you mean attempts?"),
+        ("POST", "jobs", {"argv": ["true"], "priority": 10**30}, 400, "priority"),
+        ("POST", "jobs", {"argv": ["true"], "items-file": "-"}, 400, "must be an absolute path"),
+        ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
+        ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "must be a JSON object"),
+        ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
+        ("POST", "executors/e1/drain", {"deadline_ms": 10**30}, 400, "too large"),
+        ("POST", "jobs/bulk", {"action": "delete", "filter": {"q": ""}, "expect": 0}, 400, "would match all jobs"),
+        ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
+        ("GET", "jobs?page_size=x", None, 400, "page_size = 'x': expected `int`"),
+        ("GET", "jobs/j/tasks?state=Failed", None, 400, "'Failed': must be one of waiting, placed"),
+        ("POST", "jobs/bulk", {"action": "pause", "filter": {"state": ["x"]}}, 400, "'x': must be one of Created"),
+        ("GET", "jobs?stat=Failed", None, 400, "did you mean state?"),
+        ("GET", "jobs/j/cancel", None, 405, "use POST"),
+        ("GET", "nothing", None, 404, "/openapi.json"),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_errors_name_the_mistake(http: Http, method: str, path: str, body: Any, status: int, text: str):
+    found, answer = http.send(method, path, body)
+    assert (found, text in answer["message"]) == (status, True), answer
+
+
+def test_other_sites_can_use_no_route(http: Http):
+    for method, path in [*EACH, ("POST", "jobs/j/master/x"), ("GET", "jobs/j/workers/w/x"), ("GET", "/openapi.json")]:
+        for host in ("evil.example", "127.0.0.1.evil.example", "localhost@evil.example", ""):
+            assert http.send(method, path, host=host)[0] == 403
+        if method != "GET":
+            for origin in ("http://evil.example", "null", "http://127.0.0.1:1"):
+                assert http.send(method, path, origin=origin)[0] == 403
+            assert http.send(method, path, sec_fetch_site="same-site")[0] == 403
+            assert http.send(method, path, {}, content_type="text/plain; application/json")[0] == 415
+    http("GET", "/readyz", host="evil.example")
+    for host in ("Jobs.example", "localhost:8", "[::1]:8"):
+        http("PUT", "projects/own", {}, host=host, origin=f"https://{host}", sec_fetch_site="same-origin")

@@ -1,0 +1,127 @@
+"""Schedules on a cluster of real processes."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from tiflow.spec.job_file import load_job
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+TRUE = JobSpec("", (GroupSpec("g", Command(("true",))),))
+
+
+def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
+    (tmp_path / "job.toml").write_text('argv = ["true"]\nid = "not used"\n'.replace("not used", "other"))
+    file = str(tmp_path / "job.toml")
+
+    created = cluster.cli(
+        "schedule", "create", "nightly", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin", "--file", file
+    )
+    assert created.returncode == 0, created.stderr
+    assert created.stdout.startswith("created schedule nightly; next at ")
+    listed = cluster.cli("schedule", "list", check=True).stdout
+    assert "30 2 * * *  Europe/Berlin  in " in listed
+    times = cluster.cli("schedule", "next", "nightly", "--count", "3", check=True).stdout.splitlines()
+    assert len(times) == 3
+    assert all(" 02:30:00 CE" in time or " 03:00:00 CE" in time for time in times)
+
+    run = cluster.cli("schedule", "trigger", "nightly", check=True).stdout.strip()
+    assert run.startswith("nightly-")
+    assert cluster.cli("job", "wait", run).returncode == 0
+    assert cluster.cli("schedule", "pause", "nightly", check=True).stdout == "schedule nightly is paused\n"
+    shown = json.loads(cluster.cli("schedule", "get", "nightly", "--json", check=True).stdout)
+    assert (shown["paused"], shown["next_at_ms"], [one["id"] for one in shown["runs"]]) == (True, None, [run])
+    assert run in cluster.cli("schedule", "get", "nightly", check=True).stdout
+    assert cluster.cli("schedule", "next", "nightly", check=True).stdout == "paused\n"
+    assert "next at " in cluster.cli("schedule", "resume", "nightly", check=True).stdout
+    cluster.cli("schedule", "delete", "nightly", check=True)
+    gone = cluster.cli("schedule", "get", "nightly")
+    assert (gone.returncode, "schedule nightly not found" in gone.stderr) == (3, True)
+    assert cluster.client().get(run).state == "Finished", "its jobs are kept"
+
+
+def test_each_run_uses_the_files_that_exist_when_it_starts(cluster: Cluster, tmp_path: Path):
+    client, monday, tuesday = cluster.client(), tmp_path / "monday.csv", tmp_path / "tuesday.csv"
+    monday.touch()
+    (tmp_path / "job.toml").write_text('argv = ["echo", "{item}"]\nitems-glob = "*.csv"\n')
+    words = ["--cron", "* * * * * *", "--paused", "--file", str(tmp_path / "job.toml")]
+    cluster.cli("schedule", "create", "inbox", *words, check=True)
+    monday.unlink()
+    assert "no file matches" in cluster.cli("schedule", "trigger", "inbox", check=True).stderr
+    empty = client.schedules.get("inbox").runs[0]
+    tuesday.touch()
+
+    triggered = client.schedules.trigger("inbox")
+    client.schedules.resume("inbox")
+    known = (empty.id, triggered.id)
+    fired = eventually(lambda: [run.id for run in client.schedules.get("inbox").runs if run.id not in known])
+    client.schedules.delete("inbox")
+
+    for id in (triggered.id, fired[-1]):
+        client.wait(id, timeout_s=20)
+        assert b"".join(chunk.data for chunk in client.logs(id)).decode() == f"{tuesday}\n"
+    group = GroupSpec("g", Command(("true",)), 0, items_file=str(tmp_path / "none"))
+    client.schedules.create("lost", JobSpec("", (group,)), "0 0 1 1 *")
+    with pytest.raises(FailedPrecondition, match=r"its items cannot be read: items-file = .*none: cannot be read"):
+        client.schedules.trigger("lost")
+    os.mkfifo(tmp_path / "none")
+    with pytest.raises(FailedPrecondition, match="must be a regular file"):
+        client.schedules.trigger("lost")
+    client.schedules.delete("lost")
+
+
+def test_an_invalid_schedule_is_refused(cluster: Cluster, tmp_path: Path):
+    (tmp_path / "job.toml").write_text('argv = ["true"]\n')
+    for words, message in (
+        (["--cron", "0 0 30 2 *"], 'cron = "0 0 30 2 *": bad day-of-month'),
+        (["--cron", "0 0 */30 2 FRI#5"], "never fires"),
+        (["--cron", "* * * * *", "--timezone", "Mars"], 'timezone = "Mars": is not known'),
+    ):
+        done = cluster.cli("schedule", "create", "s", *words, "--file", str(tmp_path / "job.toml"))
+        assert (done.returncode, message in done.stderr) == (2, True), done.stderr
+
+
+def test_schedules_in_the_python_client(cluster: Cluster):
+    client = cluster.client()
+    schedules = client.schedules
+    made = schedules.create("sdk", TRUE, "0 0 1 1 *", timezone="Asia/Kathmandu", missed="run-once", paused=True)
+
+    assert (made.timezone, made.missed, made.next_at_ms, made.paused) == ("Asia/Kathmandu", "run-once", None, True)
+    with pytest.raises(AlreadyExists):
+        schedules.create("sdk", TRUE, "* * * * *")
+    handle = schedules.trigger("sdk")
+    assert handle.wait(timeout_s=20).state == "Finished"
+    assert next(client.events(handle.id)).by == "schedule sdk, by admin"
+    assert [one.name for one in schedules.list()] == ["sdk"]
+    resumed = schedules.resume("sdk")
+    assert resumed.next_at_ms is not None
+    assert schedules.get("sdk", times=3).times_ms[0] == resumed.next_at_ms
+    schedules.delete("sdk")
+    with pytest.raises(NotFound):
+        schedules.pause("sdk")
+
+
+def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster, tmp_path: Path):
+    schedules = cluster.client().schedules
+    (tmp_path / "job.toml").write_text('argv = ["true"]\nselectors = ["never"]\n')
+    spec = load_job(str(tmp_path / "job.toml"))
+    schedules.create("deploy", spec, "@yearly")
+    run = schedules.trigger("deploy")
+    schedules.delete("deploy")
+    schedules.create("deploy", spec, "@yearly")
+
+    words = ["--cron", "* * * * * *", "--file", str(tmp_path / "job.toml"), "--replace"]
+    cluster.cli("schedule", "create", "deploy", *words, check=True)
+
+    assert eventually(lambda: schedules.get("deploy").note) == f"skipped: {run.id} has not ended"
+    assert "Created  " in cluster.cli("schedule", "list", check=True).stdout
+    cluster.client().projects.set("other")
+    with pytest.raises(InvalidArgument, match="must be default, as before"):
+        schedules.create("deploy", replace(spec, project="other"), "@yearly", replace=True)
+    schedules.delete("deploy")
+    run.cancel()

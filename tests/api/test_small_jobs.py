@@ -1,0 +1,63 @@
+"""What makes single tasks fast, checked by counts and by order instead of by time."""
+
+import gc
+import operator
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow import ids
+from tiflow.client import pool_job
+
+#: the ends of tasks are not proposed while the file `hold` exists
+HOLD_COMMITS = """
+import asyncio, os
+from tiflow.master.leader import Leader
+propose = Leader._propose_events
+async def held(self, *arguments):
+    while os.path.exists({hold!r}):
+        await asyncio.sleep(0.01)
+    await propose(self, *arguments)
+Leader._propose_events = held
+"""
+
+
+def test_a_job_of_one_task_needs_two_entries_and_its_client_finds_the_leader(cluster: Cluster):
+    leader = cluster.wait_leader()
+    status = cluster.status()
+    addresses = [status[name].address for name in sorted(status, key=leader.__eq__)]
+    with tiflow.Client(addresses) as client:
+        for number in range(50):
+            assert [one.value for one in client.run_python("operator:neg", [number]).results()] == [-number]
+
+        assert cluster.status()[leader].last_index - status[leader].last_index < 50 * 2.5
+        eventually(lambda: client.raft_status(all=False)[0].role == "leader")
+
+
+def test_streams_that_are_not_read_to_their_end_are_freed(cluster: Cluster):
+    def calls() -> int:
+        gc.collect()
+        return sum(type(one).__name__ == "_CallState" for one in gc.get_objects())
+
+    job, before = cluster.client().run_python("operator:neg", [1]), calls()
+    for _ in range(30):
+        next(job.results())
+
+    eventually(lambda: calls() - before < 10)
+
+
+def test_a_pool_that_was_full_continues(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(pool_job, "GROUPS_MAX", 1)
+    pool = cluster.client().executor()
+    try:
+        assert [pool.submit(operator.neg, number).result(30) for number in range(3)] == [0, -1, -2]
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def test_a_generated_id_that_is_taken_is_replaced(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    generated = iter(["same", "same", "other"])
+    monkeypatch.setattr(ids, "new_id", lambda *_: next(generated))
+
+    assert [cluster.client().run_command(["true"]).id for _ in range(2)] == ["same", "other"]

@@ -1,0 +1,312 @@
+"""`tiflow.task`, `tiflow.cluster` and what is built on them."""
+
+import asyncio
+import inspect
+import os
+import pty
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from pathlib import Path
+
+import joblib
+import pytest
+
+import tiflow
+import tiflow.joblib
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work.decorated import Counter, add, add_inside, fail
+from tiflow.client import connection
+
+LONG_S = 60 * SLOWDOWN
+sleep = tiflow.task(time.sleep)
+
+
+@pytest.fixture
+def connected(cluster: Cluster) -> Iterator[tiflow.Cluster]:
+    with tiflow.cluster(cluster.master_addrs) as connected:
+        yield connected
+
+
+def test_a_plain_call_needs_no_cluster_and_a_submission_says_that_it_does(tmp_path: Path):
+    assert (add(1, more=2), add.__name__, list(inspect.signature(add).parameters)) == (3, "add", ["numbers", "more"])
+    assert inspect.iscoroutinefunction(fail)
+    with pytest.raises(ConnectionError):
+        asyncio.run(fail(tmp_path / "log", [ConnectionError()]))
+    with pytest.raises(tiflow.FailedPrecondition, match=r"with tiflow\.cluster"):
+        add.submit(1)
+    with pytest.raises(tiflow.InvalidArgument, match="local = 'no'"):
+        tiflow.cluster(local="no")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"retires": 1}, "did you mean retries"),
+        ({"retries": -1}, "retries = -1: must be a whole number"),
+        ({"retry_on": OSError}, "add retries=3"),
+        ({"retries": 1, "retry_on": [OSError]}, "a tuple of them"),
+        ({"timeout": "soon"}, 'timeout = "soon": is not a duration'),
+        ({"timeout": 0}, "timeout = .*must be between"),
+    ],
+)
+def test_a_wrong_option_is_reported_where_it_is_written(options: dict, message: str):
+    with pytest.raises((TypeError, tiflow.InvalidArgument), match=message):
+        add.options(**options)
+
+
+def test_futures_and_handles_pass_between_functions_with_different_options(connected: tiflow.Cluster):
+    firsts = add.map([1, 2], range(10, 12), more=tiflow.put(100))
+    last = tiflow.task(sum, priority=90, cpu=0.1).submit(firsts)
+
+    assert last.result(LONG_S) == 224
+    specs = [connected.client.spec(future.job.id) for future in (firsts[0], last)]
+    assert [(spec.labels["function"], spec.priority) for spec in specs] == [("add", 50), ("sum", 90)]
+    assert add_inside.submit([1, 2]).result(LONG_S) == [2, 3]
+    with pytest.raises(ValueError, match="shorter"):
+        add.map([1, 2], [1])
+
+
+def test_a_map_that_fails_stops_its_calls(connected: tiflow.Cluster):
+    with pytest.raises(ValueError, match="shorter"):
+        tiflow.task(lambda seconds, _: time.sleep(seconds)).map(iter([600, 600]), [0])
+
+    eventually(lambda: not any(job._open_futures() for job in connected._jobs))
+
+
+def test_map_sends_each_item_of_an_iterator_as_it_was_then(connected: tiflow.Cluster):
+    def growing() -> Iterator[list[int]]:
+        numbers = []
+        for number in range(3):
+            numbers.append(number)
+            yield numbers
+
+    assert tiflow.gather(tiflow.task(len).map(growing()), LONG_S) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("errors", "runs", "raised"),
+    [
+        ([ConnectionResetError(), ExceptionGroup("", [ConnectionError()])], 3, None),
+        ([ConnectionError(), None, ConnectionResetError("last")], 3, ConnectionResetError),
+        ([ConnectionError(), ConnectionError(), None], 3, tiflow.TaskFailed),
+        ([KeyError()], 1, KeyError),
+    ],
+)
+def test_chosen_exceptions_and_crashes_share_the_retries(connected, tmp_path: Path, errors, runs: int, raised):
+    error = fail.submit(log := tmp_path / "log", errors).exception(LONG_S)
+
+    assert (error and type(error), log.stat().st_size) == (raised, runs)
+
+
+def test_futures_can_be_awaited(connected: tiflow.Cluster):
+    async def main() -> None:
+        assert await asyncio.gather(*add.map([1, 2])) == [1, 2]
+        assert [len(part) for part in await asyncio.wait(sleep.map([0.1]), timeout=LONG_S)] == [1, 0]
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await tiflow.task(next).submit(iter(()))
+        slow = sleep.submit(600)
+        waiting = add.submit(slow)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await waiting
+        assert waiting.cancelled()
+
+    asyncio.run(main())
+    connected.close(cancel=True)
+
+
+def test_an_exception_in_the_block_stops_the_calls_and_a_normal_end_waits(cluster: Cluster):
+    with suppress(ZeroDivisionError), tiflow.cluster(cluster.master_addrs):
+        slow = sleep.submit(600)
+        tiflow.gather([slow, tiflow.task(divmod).submit(1, 0)], LONG_S)
+    with tiflow.cluster(cluster.master_addrs):
+        last = add.options(priority=1).submit(add.submit(1), 1)
+
+    with pytest.raises(CancelledError):
+        slow.result(0)
+    assert last.result(0) == 2
+
+
+def test_the_end_warns_of_errors_that_nothing_has_read(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+    number = tiflow.task(lambda text: int(text))
+    read = tiflow.gather([number.submit(None), number.submit("1")], LONG_S, return_exceptions=True)
+    assert [type(one) for one in read] == [TypeError, int]
+    tiflow.wait([passed_on := number.submit(None)])
+    assert isinstance(add.submit(passed_on).exception(LONG_S), TypeError)
+    number.map(["a", "1", "b"])
+    connected.close()
+
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("tiflow: 2 calls failed, and nothing has read the error; for example ValueError: invalid")
+
+
+def test_a_call_that_no_executor_can_run_says_why(connected: tiflow.Cluster, capsys: pytest.CaptureFixture[str]):
+    pool = connected.executor(resources={"gpu": 1})
+    pool._job._renew_s = 0.1
+    pool.submit(abs, 1)
+    try:
+        eventually(lambda: "gpu=1" in capsys.readouterr().err)
+    finally:
+        connected.close(cancel=True)
+
+
+def test_the_end_waits_for_calls_that_callbacks_submit(connected: tiflow.Cluster):
+    later = []
+    sleep.submit(0.2).add_done_callback(lambda _: later.append(sleep.submit(0)))
+    connected.close()
+
+    assert later[0].result(0) is None
+
+
+def test_a_large_result_that_only_tasks_have_read_survives_an_exception(connected: tiflow.Cluster):
+    large = tiflow.task(lambda _: bytes(5 << 20)).submit(sleep.submit(0.2))
+    assert tiflow.task(len).submit(large).result(LONG_S) == 5 << 20
+    connected.close(cancel=True)
+
+    assert large.outcome is None
+    assert len(large.result(0)) == 5 << 20
+
+
+def test_calls_start_in_the_current_directory(connected, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    where = tiflow.task(os.getcwd)
+    where.submit().result(LONG_S)
+    monkeypatch.chdir(tmp_path)
+
+    assert where.submit().result(LONG_S) == str(tmp_path)
+
+
+def test_another_thread_inherits_the_cluster_but_has_its_own_connection(connected: tiflow.Cluster):
+    others = []
+    thread = threading.Thread(target=lambda: others.append(tiflow.cluster()))
+    thread.start()
+    thread.join()
+    future = sleep.submit(0.2)
+    assert repr(others[0]) == repr(connected)
+    others[0].close(cancel=True)
+
+    assert future.result(LONG_S) is None
+
+
+def test_a_connection_ends_with_its_process_and_no_other(cluster: Cluster, tmp_path: Path):
+    script = """
+import multiprocessing, os, pathlib, sys, time, tiflow
+@tiflow.task
+def touch():
+    time.sleep(0.2)
+    pathlib.Path("touched").touch()
+child = multiprocessing.get_context("fork").Process(target=lambda: (tiflow.cluster(), touch.submit()))
+child.start(), child.join()
+with tiflow.cluster(), tiflow.Client() as client, client.executor() as pool:
+    pool.submit(abs, tiflow.task(abs).submit(1)).result()
+    if not os.fork():
+        sys.exit()
+    os.wait()
+"""
+    environment = os.environ | cluster.client_environment()
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True, timeout=LONG_S)
+
+    assert (tmp_path / "touched").exists()
+
+
+def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(connection, "POOLS_MAX", 1)
+    futures = [add.options(priority=number).submit(number) for number in range(3)]
+    assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
+    eventually(lambda: sum(not job.ended for job in connected.client.list()) == 1)
+
+    slow = sleep.submit(600)
+    connected.client.cancel(slow.job.id)
+    assert isinstance(slow.exception(LONG_S), tiflow.BrokenPool | tiflow.TaskFailed)
+    eventually(lambda: slow.job._over)
+    assert sleep.submit(0).result(LONG_S) is None
+
+
+def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
+    with tiflow.workers(Counter, tiflow.put(10), count=2) as counters:
+        results = tiflow.gather(counters.next.map(range(40)), LONG_S)
+        with pytest.raises(AttributeError, match="Counter has no method 'nxet'"):
+            counters.nxet  # noqa: B018
+
+    pids = {pid for pid, _ in results}
+    assert len(pids) < 20
+    for pid in pids:
+        counts = sorted(count for one, count in results if one == pid)
+        assert counts == list(range(11, 11 + len(counts)))
+
+
+def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
+    with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
+        with pytest.raises(ZeroDivisionError):
+            parallel(joblib.delayed(divmod)(1, n) for n in range(3))
+        assert parallel(joblib.delayed(pow)(n, 2) for n in range(200)) == [n * n for n in range(200)]
+        assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
+
+
+def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Cluster):
+    def begin(count: int) -> Iterator[None]:
+        return joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(count))
+
+    with joblib.parallel_config(backend="tiflow"):
+        results = begin(6)
+        with pytest.raises(ZeroDivisionError):
+            joblib.Parallel(2)([joblib.delayed(divmod)(1, 0)])
+        assert list(results) == [None] * 6
+        results = begin(1_000)
+    connected.close()
+
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        list(results)
+
+
+def test_progress_is_shown_in_a_terminal(cluster: Cluster, tmp_path: Path):
+    gate = tmp_path / "gate"
+    script = f"""
+import os, sys, time, tiflow
+@tiflow.task
+def invert(n):
+    while n and not os.path.exists({str(gate)!r}):
+        time.sleep(0.01)
+    print("hello" * n, end="\\n" * n, file=sys.stderr)
+    return 1 / n
+with tiflow.cluster({cluster.master_addrs!r}):
+    list(tiflow.as_completed(invert.map([0, 1]), progress=True))
+"""
+    ours, theirs = pty.openpty()
+    with subprocess.Popen([sys.executable, "-c", script], stderr=theirs) as process, open(ours, "rb", 0) as screen:
+        os.close(theirs)
+        try:
+            shown = b""
+            while b"1 of 2 calls, 1 failed" not in shown:
+                shown += screen.read(1_000)
+        finally:
+            gate.touch()
+        while b"hello" not in shown:
+            shown += screen.read(1_000)
+        assert b"\r\x1b[Kinvert[1] hello" in shown
+        assert process.wait(LONG_S) == 0
+
+
+# ---- the local cluster
+
+
+def python(directory: Path, script: str, **variables: str) -> subprocess.Popen[str]:
+    own = {name: value for name, value in os.environ.items() if not name.startswith("TIFLOW_")}
+    return subprocess.Popen(
+        [sys.executable, "-c", script],
+        cwd=directory,
+        env=own | {"TMPDIR": str(directory), "XDG_CONFIG_HOME": str(directory / "config"), **variables},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+
+
+def test_a_configured_cluster_that_is_down_is_not_replaced_by_a_local_one(tmp_path: Path):
+    script = "import tiflow; print(tiflow.cluster().is_local)"
+    with python(tmp_path, script, TIFLOW_MASTER_ADDRS="127.0.0.1:1") as process:
+        assert process.stdout.read() == "False\n"

@@ -1,0 +1,45 @@
+"""The code that runs before each kind of process is forked (`forked.py`). A missing module only costs time."""
+
+from collections.abc import Sequence
+
+from tiflow.eventloop import GRPC_EXPERIMENTS
+
+# in the real processes, too, these variables are set before gRPC is imported
+_QUIET = "import os; os.environ.setdefault('GRPC_VERBOSITY', 'NONE')"
+_POLLING = f"import os; os.environ.setdefault('GRPC_EXPERIMENTS', {GRPC_EXPERIMENTS!r})"
+
+#: for processes with a patch or of another release, which must import tiflow themselves
+LIBRARIES = f"""{_QUIET}; {_POLLING}
+import alembic.config, alembic.script, click, cloudpickle, cronsim, cryptography.x509
+import google.protobuf.internal.builder
+import grpc.aio, msgspec, prometheus_client, pysyncobj, re2, sqlalchemy.dialects.mysql, sqlalchemy.dialects.sqlite
+import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.http.h11_impl, uvloop
+"""
+MASTER = f"""{_QUIET}; {_POLLING}
+import tiflow.log, tiflow.cli.main, tiflow.cli.master, tiflow.master.main, cryptography.x509, pymysql
+QUICK_EXIT = True  # to free all modules takes as long as the start; masters with a patch still do it
+"""
+#: an executor without its command line
+AGENT = f"""{_POLLING}
+import sys, tiflow.log, tiflow.exec.main
+assert "grpc" not in sys.modules
+import importlib.metadata, tiflow.exec.masters, tiflow.exec.members, tiflow.exec.runner, tiflow.exec.server
+import tiflow.exec.session, tiflow.exec.worker, tiflow.framework.types, tiflow.rpc.channels
+import tiflow.spec.python.versions
+"""
+EXECUTOR = f"""{_QUIET}; {AGENT}
+import tiflow.cli.main, tiflow.cli.executor
+"""
+CLIENT = f"""{_QUIET}
+import grpc._channel, tiflow.client.submission, tiflow.rpc.tiflow_pb2_grpc
+import tiflow.cli.main, tiflow.cli.cluster, tiflow.cli.job, tiflow.client.client, tiflow.spec.job_file
+"""
+
+
+def of_command(args: Sequence[str]) -> str:
+    """Return the code for `tiflow ARGS`. Commands that read the data of masters need most of their modules."""
+    return (
+        f"{CLIENT}import tiflow.master.storage.backup_file"
+        if {"backup", "restore", "metadata"} & {*args[:2]}
+        else CLIENT
+    )

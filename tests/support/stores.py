@@ -1,0 +1,28 @@
+"""What the processes of a cluster have in their stores of blobs."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from tests.support.cluster import Cluster
+
+
+def files(cluster: Cluster, name: str, least_bytes: int = 0) -> list[Path]:
+    root = cluster.data_dir(name) / ("blobs" if name in cluster.masters else "public/blobs")
+    found = []
+    for path in root.glob("*/" + "?" * 64):
+        with suppress(FileNotFoundError):
+            if path.stat().st_size >= least_bytes:
+                found.append(path)
+    return found
+
+
+def holders(cluster: Cluster, least_bytes: int = 0) -> list[str]:
+    """Return the running processes that have a blob."""
+    names = (*cluster.masters, *cluster.executors)
+    return [name for name in names if cluster.running(name) and files(cluster, name, least_bytes)]
+
+
+def log_bytes(cluster: Cluster) -> int:
+    """Return the size of the Raft log of a master, without the space that is preallocated."""
+    segments = (path for path in (cluster.data_dir("m1") / "raft").rglob("*") if path.is_file())
+    return sum(len(path.read_bytes().rstrip(b"\0")) for path in segments if "journal" in str(path))

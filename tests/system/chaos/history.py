@@ -1,0 +1,123 @@
+"""Record the requests of concurrent clients and the answers, and check whether they are linearizable.
+
+The requests are about a few jobs that wait forever, because no executor matches: so only the clients change them. All
+requests can be retried: a job is submitted, paused and canceled, and never returns to an earlier state.
+"""
+
+import random
+import threading
+import time
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import tiflow
+from tests.support.cluster import Cluster
+from tests.support.linearizability import Operation, Step, find_anomaly, picture
+from tiflow.errors import AlreadyExists, NotFound, TiflowError
+from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
+
+CLIENTS = 3
+KEY_S = 2.5  #: all clients use one job for this time, then the next, so that a key has less than 100 operations
+NOWHERE = (Selector("chaos", "eq", ("no executor has this",)),)
+MISSING = "missing"
+
+
+class Histories:
+    """Runs clients in threads until `stop` is called, and records their operations."""
+
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self._began = time.monotonic()
+        self._stopping = threading.Event()
+        self.operations: list[Operation] = []
+        self._threads = [
+            threading.Thread(
+                target=self._run, args=(f"c{number}", cluster.client(timeout_s=20.0), random.Random(seed + number))
+            )
+            for number in range(CLIENTS)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        self._stopping.set()
+        for thread in self._threads:
+            thread.join()
+
+    @property
+    def unknown(self) -> int:
+        return sum(operation.returned == Operation(0, 0, 0).returned for operation in self.operations)
+
+    def anomaly(self) -> str:
+        """Return a description of the answers about a job that are not linearizable; "": there are none."""
+        found = find_anomaly(self.operations, a_job)
+        return "" if found is None else f"answers about job {found[0].key} are not linearizable:\n{picture(found)}"
+
+    def _run(self, name: str, client: tiflow.Client, rng: random.Random) -> None:
+        submitted = ""
+        while not self._stopping.wait(rng.uniform(0.02, 0.15)):
+            key = f"history-{int((time.monotonic() - self._began) / KEY_S)}"
+            if key != submitted and rng.random() < 0.3:
+                submitted = key
+                self._do(key, ("submit", name), lambda key=key: _submit(client, key, name))  # type: ignore[misc]
+            elif rng.random() < 0.15:
+                self._do(key, ("pause",), lambda key=key: _change(client.pause, key))  # type: ignore[misc]
+            elif rng.random() < 0.05:
+                self._do(key, ("cancel",), lambda key=key: _change(client.cancel, key))  # type: ignore[misc]
+            else:
+                self._do(key, ("read",), lambda key=key: _read(client, key))  # type: ignore[misc]
+
+    def _do(self, key: str, request: tuple[str, ...], send: Callable[[], Any]) -> None:
+        operation = Operation(key, time.monotonic(), request)
+        self.operations.append(operation)
+        try:
+            operation.output = send()
+        except TiflowError:
+            return  # the request may have been executed or not
+        operation.returned = time.monotonic()
+
+
+def a_job(_: Sequence[Operation]) -> tuple[Hashable, Step]:
+    """The model of a job for `linearizability.py`: its first state, and the function that checks an answer.
+
+    Requests and answers: ("submit", client) → "done" or "exists"; ("pause",) or ("cancel",) → "done" or MISSING;
+    ("read",) → (client that submitted the job, state of the job) or MISSING."""
+
+    def step(state: Any, request: Any, answer: Any) -> Hashable | None:
+        exists = state != MISSING
+        if request[0] == "read":
+            return state if answer == state else None
+        if request[0] == "submit":
+            expected, after = ("exists", state) if exists else ("done", (request[1], "Created"))
+        elif not exists:
+            expected, after = MISSING, state
+        else:
+            canceled = state[1] == "Canceled" or request[0] == "cancel"
+            expected, after = "done", (state[0], "Canceled" if canceled else "Paused")
+        return after if answer in (None, expected) else None
+
+    return MISSING, step
+
+
+def _submit(client: tiflow.Client, key: str, name: str) -> str:
+    group = GroupSpec(name=name, work=Command(("true",)), selectors=NOWHERE)
+    try:
+        client.submit(JobSpec(id=key, groups=(group,)))
+    except AlreadyExists:
+        return "exists"
+    return "done"
+
+
+def _change(change: Callable[[str], Any], key: str) -> str:
+    try:
+        change(key)
+    except NotFound:
+        return MISSING
+    return "done"
+
+
+def _read(client: tiflow.Client, key: str) -> Any:
+    try:
+        job = client.get(key)
+    except NotFound:
+        return MISSING
+    return job.groups[0].name, job.state

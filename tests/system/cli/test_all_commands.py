@@ -1,0 +1,42 @@
+"""Every command runs once on a new cluster: its exit code, the schema of its JSON, and the other formats."""
+
+import json
+
+import msgspec
+import pytest
+import yaml
+
+from tests.api.test_all_commands import COMMANDS, name_of
+from tests.api.test_all_commands import run as run
+from tests.support import commands
+from tests.support.cluster import Cluster
+from tests.support.commands import prepared
+
+
+def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
+    cluster: Cluster = new_cluster(commands.new_cluster(tmp_path, tls=True))
+    monkeypatch.chdir(cluster.directory)
+    for name, value in cluster.client_environment().items():
+        monkeypatch.setenv(name, value)
+
+    for line, args in prepared(cluster):
+        if line.stdin is None:
+            code, out, err = run(*args, "--json")
+        else:
+            done = cluster.cli(*args, "--json", input=line.stdin)
+            code, out, err = done.returncode, done.stdout, done.stderr
+        is_slow_disk = args == ["doctor"] and code == 1 and "fsync" in run("doctor", "-q")[1].split()
+        assert code == line.code or is_slow_disk, f"{line.text}: {out} {err}"
+        records = out.splitlines()
+        assert len(records) == 1 or (line.is_stream and records), line.text
+        for record in records:  # the round trip finds keys that the schema lacks
+            value = msgspec.json.decode(record, type=line.json)
+            assert json.loads(msgspec.json.encode(value)) == json.loads(record), line.text
+        if not (getattr(COMMANDS[name_of(line.text)], "reads", False) or line.is_stream) or args == ["doctor"]:
+            continue
+        shown = {format: run(*args, "-o", format) for format in ("table", "wide", "jsonl", "yaml", "name")}
+        assert {code for code, _, _ in shown.values()} == {line.code}, (line.text, shown)
+        for document in yaml.safe_load_all(shown["yaml"][1]):
+            msgspec.json.decode(json.dumps(document), type=line.json)
+        assert all(json.dumps(json.loads(one)) for one in shown["jsonl"][1].splitlines())
+        assert line.is_stream or " " not in shown["name"][1] or args[:2] == ["executor", "log"], line.text

@@ -1,0 +1,99 @@
+"""Contexts on a real cluster, and the commands that change schedules."""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster
+from tiflow.cli.main import main
+from tiflow.client.contexts import edit_config
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1, tls=True) as cluster:
+        cluster.client().projects.set("research")
+        (cluster.directory / "job.toml").write_text('argv = ["sh", "-c", "exit $CODE"]\nenv = {CODE = "0"}\n')
+        yield cluster
+
+
+def test_a_context_has_a_default_project_and_its_client_works_in_tasks(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    token = cluster.client().tokens.create("ada", "submitter")
+    settings = {"master-addrs": [cluster.master_addrs], "ca-path": cluster.tls.ca_path, "token": token}
+    with edit_config() as document:
+        document["contexts"] = {"prod": settings | {"project": "research"}}
+    spec = tiflow.load_job(str(cluster.directory / "job.toml"))
+
+    with tiflow.Client(context="prod") as client, client.executor() as pool:
+        assert client.whoami().name == "ada"
+        assert pool.submit(lambda: client.whoami().name).result(60) == f"job/{pool.id}"
+        client.schedules.create("own", spec, "@yearly")
+        ids = pool.id, client.submit(spec).id, client.schedules.trigger("own").id
+        assert {client.get(id).project for id in ids} == {"research"}
+        assert client.get(client.run_command(["true"], project="default").id).project == "default"
+
+    def project(line: str) -> str:
+        assert main(f"--context prod {line} -q".split()) == 0
+        name, client = capfd.readouterr().out.strip(), cluster.client()
+        return client.get(client.schedules.trigger(name).id if "schedule" in line else name).project
+
+    monkeypatch.chdir(cluster.directory)
+    for line in ("job submit job.toml", "job run job.toml", "schedule create {} --cron @yearly --file job.toml"):
+        assert project(line.format("p")) == "research"
+        assert project(line.format("q") + " --set project=default") == "default"
+
+
+def test_an_update_changes_only_what_is_given(cluster: Cluster):
+    def run(line: str) -> dict:
+        return json.loads(cluster.cli("schedule", *line.split(), "--json", check=True).stdout)
+
+    client = cluster.client()
+    create = "create s --cron @yearly --file job.toml --project research --keep 7 --paused"
+    assert len(run(f"{create} --dry-run")["times_ms"]) == 5
+    run(create)
+    first = client.schedules.trigger("s")
+    first.wait(timeout_s=60)
+
+    assert run("update s --keep 1 --dry-run")["keep"] == 1
+    changed = run("update s --timezone Asia/Tokyo")
+    assert [changed[key] for key in ("cron", "timezone", "keep", "paused")] == ["0 0 1 1 *", "Asia/Tokyo", 7, True]
+    (cluster.directory / "new.toml").write_text('argv = ["false"]\nattempts = 1\n')
+    run("update s --file new.toml")
+    second = client.schedules.trigger("s")
+    assert second.wait(timeout_s=60).project == "research"
+    assert [(one["id"], one["state"]) for one in run("runs s")] == [(second.id, "Failed"), (first.id, "Finished")]
+
+    done = cluster.cli("schedule", "delete", "missing", "s")
+    assert (done.returncode, done.stdout) == (3, "deleted schedule s\n")
+
+
+def test_concurrent_changes_of_a_schedule_all_take_effect(cluster: Cluster):
+    schedules = cluster.client().schedules
+    schedules.create("c", tiflow.load_job(str(cluster.directory / "job.toml")), "@yearly")
+    changes = {"cron": "0 0 1 * *", "timezone": "Asia/Tokyo", "overlap": "allow", "missed": "run-once", "keep": 3}
+
+    with ThreadPoolExecutor(6) as threads:
+        calls = [threads.submit(schedules.pause, "c")]
+        calls += [threads.submit(schedules.update, "c", **{key: value}) for key, value in changes.items()]
+        assert all(call.result() for call in calls)
+
+    info = schedules.get("c")
+    assert ({key: getattr(info, key) for key in changes}, info.paused) == (changes, True)
+
+
+def test_a_join_token_ends_with_the_certificates_of_its_executor(cluster: Cluster):
+    client = cluster.client()
+    for name in ("fleet-1", "fleet-2"):
+        client.tokens._create("tj", name, "join", (), 900)
+
+    client.revoke_certificates("fleet-1")
+
+    states = {one.name: one.state for one in client.tokens.list() if one.role == "join"}
+    assert states == {"fleet-1": "revoked", "fleet-2": "valid"}

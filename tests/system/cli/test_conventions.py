@@ -1,0 +1,82 @@
+"""Commands do what a person who knows other tools expects, or say that they do not."""
+
+import json
+import os
+import subprocess
+import sys
+import urllib.error
+from collections.abc import Callable, Iterator
+
+import pytest
+
+import tiflow
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+
+#: task 1 fails twice, and writes only in its first attempt
+SCRIPT = '[ {index} = 0 ] || { [ "$TIFLOW_ATTEMPT" = 2 ] || echo early; exit 3; }'
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1) as one:
+        for id in ("a", "b", "c"):
+            retry = tiflow.RetryPolicy(attempts=2, backoff_s=0.01)
+            one.client().run_command(["sh", "-c", SCRIPT], id=id, count=2, retry=retry).wait()
+        yield one
+
+
+def test_an_earlier_attempt_is_not_shown_as_the_latest(cluster: Cluster):
+    done = cluster.cli("job", "logs", "a", "--task", "1")
+
+    assert (done.returncode, done.stdout) == (3, "")
+    assert "that was attempt 2" in done.stderr
+    assert cluster.cli("job", "logs", "a", "--task", "1", "--previous").stdout == "early\n"
+    with pytest.raises(urllib.error.HTTPError, match="404"):
+        cluster.get("m1", "/api/v1/jobs/a/logs?task=1")
+    assert cluster.get("m1", "/api/v1/jobs/a/logs?task=1&attempt=1") == "early\n"
+
+
+def test_the_gone_executor_of_the_latest_attempt_is_named(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=2)
+    client, retry = cluster.client(), tiflow.RetryPolicy(attempts=1)
+    client.drain("e2")
+    client.run_command(["sh", "-c", "echo text; exit 3"], id="j", retry=retry).wait()
+    client.drain("e1")
+    client.undrain("e2")
+    client.retry("j")
+    client.wait("j")
+    cluster.kill("e2")
+    eventually(lambda: client.executors(state="gone"))
+
+    with pytest.raises(tiflow.NotFound, match="e2, which is gone; that was attempt 2"):
+        list(client.logs("j"))
+
+
+def test_top_and_the_list_show_the_same_progress(cluster: Cluster):
+    for command in ("top", "job list"):
+        assert cluster.cli(*command.split()).stdout.count(" 50% ") == 3, command
+
+
+@pytest.mark.parametrize("args", ["status", "--help", "job list --watch"])
+def test_a_closed_pipe_is_not_a_failed_job(cluster: Cluster, args: str):
+    reader, writer = os.pipe()
+    os.close(reader)
+    argv = [sys.executable, "-m", "tiflow", "--master-addrs", cluster.master_addrs, *args.split()]
+    with open(writer) as pipe:
+        assert subprocess.run(argv, stdout=pipe, timeout=30 * SLOWDOWN, check=False).returncode == 141
+
+
+def test_several_ids_and_the_options_of_other_tools(cluster: Cluster):
+    def run(line: str, code: int = 0) -> str:
+        done = cluster.cli(*line.split())
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr * bool(code)
+
+    assert [one["name"] for one in json.loads(run("job errors a b -o=json"))] == ["a", "b"]
+    assert run("job events a nope b", 3).count("submitted") == 2
+    assert {one["name"] for one in json.loads(run("events --job a --job b --output json"))} == {"a", "b"}
+    assert run("-w job logs a --task 1 --previous") == "early\n"
+    assert run("job tasks a -o wide --utc").count("Z ") >= 3
+    assert "--watch: this command does not have it" in run("-w job cancel a", 2)
+    assert "did you mean cancel" in run("job kill a", 2)
+    assert "not found" in run("ui nope --no-browser", 3)

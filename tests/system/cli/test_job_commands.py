@@ -1,0 +1,108 @@
+"""The commands about one job. They run in this process, which saves their start."""
+
+import json
+import shlex
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually
+from tiflow.cli.job import log_printer, results
+from tiflow.cli.main import main
+
+Job = Callable[..., tuple[str, str]]
+JOB = r"""
+argv = ["sh", "-c", '''[ $1 = silent ] && exit; echo first; printf "$1 $TIFLOW_ATTEMPT"
+case $1 in bad*) echo "no $1" >&2; exit 3; esac''', "sh", "{item}"]
+items = ["good", "bad1", "silent", "bad2"]
+attempts = 2
+backoff = "1ms"
+env = {PASSWORD = "hunter2"}
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=1, executors=1, slots=3) as one:
+        yield one
+
+
+@pytest.fixture
+def job(cluster: Cluster, capfd: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Job:
+    (tmp_path / "job.toml").write_text(JOB)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(log_printer, "POLL_S", 0.05)
+    monkeypatch.setattr("tiflow.cli.connection._new_client", lambda *_: cluster.client())
+
+    def run(line: str, code: int = 0) -> tuple[str, str]:
+        actual = main(["job", *shlex.split(line)])
+        out, err = capfd.readouterr()
+        assert actual == code, err
+        return out, err
+
+    return run
+
+
+def test_a_failed_job_is_examined(job: Job, cluster: Cluster):
+    (executor,) = cluster.executors
+    assert job("run job.toml --id j -q", 1)[0] == "j\n"
+
+    assert f"first failed: main/1 (bad1) on {executor}, attempt 2" in job("get j nope", 3)[0]
+    spec = job("get j --spec")[0] + job("get j --spec --json")[0]
+    assert (spec.count("PASSWORD"), spec.count("hunter2")) == (2, 0)
+    assert job(f"tasks j --state failed,canceled --executor {executor} -q")[0] == "main/1\nmain/3\n"
+    assert "executor other not found" in job("tasks j --executor other", 3)[1]
+    assert job("attempts j --task 3")[0].count("3  exit code 3: no bad2") == 2
+    assert job("results j -o table", 1)[0].splitlines()[2].split()[:3] == ["main", "1", "bad1"]
+    assert len(list(map(json.loads, job("results j", 1)[0].splitlines()))) == 4
+
+    assert job("logs j --tail 1")[0] == "[main/1] bad1 2\n[main/3] bad2 2\n"
+    assert job("logs j --task 1 --previous") == ("first\nbad1 1", "no bad1\n")
+    assert job("logs j --all --stdout --tail 1") == ("[main/0] good 1\n[main/1] bad1 2\n[main/3] bad2 2\n", "")
+    (attempt,) = cluster.client().attempts("j").attempts
+    written = datetime.fromisoformat(job("logs j --task 0 --timestamps")[0].split()[0])
+    assert attempt.placed_at_ms - 2_000 < written.timestamp() * 1_000 < attempt.ended_at_ms + 2_000
+
+    assert job("timeline j --no-headers")[0].split()[:3] == [executor, "6", "4"]
+    job("timeline j --chrome trace.json")
+    events = [one for one in json.loads(Path("trace.json").read_text())["traceEvents"] if one["ph"] == "X"]
+    assert len(events) == 6
+    for one, later in pairwise(sorted(events, key=lambda one: (one["tid"], one["ts"]))):
+        assert one["tid"] != later["tid"] or one["ts"] + one["dur"] <= later["ts"]
+
+    assert job("clone j --id copy")[0] == "copy\n"
+    followed = job("logs copy --all -f --stdout")[0].splitlines()
+    assert {"[main/0] good 1", "[main/1] bad1 2", "[main/3] bad2 2"} <= set(followed)
+    assert followed.count("[main/0] first") == 1
+
+
+def test_a_job_that_cannot_be_placed_is_explained(job: Job, cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+    reason = "needs gpu=1: 0 of 1 executors have it"
+    assert reason in job("run job.toml --id gpu --set resources.gpu=1 --dry-run")[0]
+    assert job("submit job.toml --project nope --dry-run -q", 3)[0] == ""
+    assert "write -o json" in job("run job.toml --id gpu --output json", 2)[1]
+    assert job("run job.toml --id gpu --set resources.gpu=1 --detach") == ("gpu\n", "")
+    job("submit job.toml --id gpu --dry-run", 4)
+    assert "main/0 to main/3; choose one with --task" in job("logs gpu", 2)[1]
+
+    said: list[str] = []
+    monkeypatch.setattr(results, "FIRST_EXPLANATION_S", 0)
+    monkeypatch.setattr(results, "echo", lambda text, err: (said.append(text), cluster.client().cancel("gpu")))
+    job("results gpu", 1)
+    assert reason in said[0]
+
+
+def test_a_job_master_answers_and_its_checkpoints_are_listed(job: Job, cluster: Cluster):
+    client = cluster.client()
+    fake = client.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000}, id="fake")
+    eventually(lambda: list(client.checkpoints("fake").list()))
+
+    assert "worker-0" in job("ask fake workers")[0]
+    assert "status 404" in job("ask fake /nothing?a=b", 1)[1]
+    assert job("checkpoints fake --prefix key -q")[0] == "key-0\n"
+    fake.cancel()
+    fake.wait()
+    assert "is not running" in job("ask fake workers", 5)[1]

@@ -1,0 +1,47 @@
+"""`tiflow.task` when an executor is lost, and the local cluster that `tiflow.cluster` starts."""
+
+from pathlib import Path
+
+import pytest
+
+import tiflow
+import tiflow.joblib
+from tests.api.test_tasks import LONG_S, python
+from tests.support.cluster import REPOSITORY, eventually
+from tests.support.work.decorated import hang_then_fail
+
+
+def test_the_loss_of_an_executor_does_not_use_up_a_retry(new_cluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1)
+    with tiflow.cluster(cluster.master_addrs):
+        future = hang_then_fail.submit(log := tmp_path / "log")
+        eventually(log.exists)
+        cluster.kill(cluster.executors[0])
+        cluster.restart(cluster.executors[0])
+
+        assert future.result(LONG_S) == 3
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_local_cluster_leaves_nothing_behind(tmp_path: Path, is_killed: bool):
+    script = """
+import sys, tiflow, tiflow.client.connection
+tiflow.client.connection._is_running = lambda: False  # a developer may run `tiflow dev`
+cluster = tiflow.cluster()
+print(cluster.is_local, cluster.client.raft_status()[0].pid, tiflow.task(abs).submit(-1).result(), flush=True)
+sys.stdin.read()
+"""
+    with python(tmp_path, script) as process:
+        is_local, pid, result = process.stdout.readline().split()
+        assert (is_local, result, len(list(tmp_path.glob("tiflow-dev-*")))) == ("True", "1", 1)
+        if is_killed:
+            process.kill()
+
+    if is_killed:
+        eventually(lambda: not list(tmp_path.glob("tiflow-dev-*")), within_s=60)
+    assert (list(tmp_path.glob("tiflow-dev-*")), Path("/proc", pid).exists()) == ([], False)
+
+
+def test_the_example_is_that_of_the_readme():
+    code = (REPOSITORY / "examples/tasks.py").read_text().partition("\n\n")[2]
+    assert code in (REPOSITORY / "README.md").read_text()

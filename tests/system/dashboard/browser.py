@@ -1,0 +1,92 @@
+"""The Chromium of the system, and a person who uses the dashboard with it."""
+
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from urllib.parse import urlsplit
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+from tests.support.cluster import SLOWDOWN
+
+DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 390, "height": 844}
+TIMEOUT_MS = 20_000 * SLOWDOWN
+PROGRAM = shutil.which("chromium") or shutil.which("chromium-browser")
+#: the last one keeps the browser on the loopback interface; `plain.test` is a name without the APIs of secure pages
+_FLAGS = ["--disable-gpu", "--disable-quic", "--no-proxy-server"]
+_FLAGS.append("--host-resolver-rules=MAP plain.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    assert PROGRAM, "chromium is not installed; run scripts/test-setup.sh"
+    expect.set_options(timeout=TIMEOUT_MS)
+    with sync_playwright() as driver, driver.chromium.launch(executable_path=PROGRAM, args=_FLAGS) as browser:
+        yield browser
+
+
+class Person:
+    """`faults` collects errors in the console, and requests that leave the address of the dashboard."""
+
+    def __init__(self, page: Page, url: str) -> None:
+        self.page, self.url, self.main = page, url, page.locator("main")
+        self.faults: list[str] = []
+        page.set_default_timeout(TIMEOUT_MS)
+        page.on("pageerror", lambda error: self.faults.append(error.stack or str(error)))
+        page.on("console", lambda line: line.type == "error" and self.faults.append(f"{line.text} {line.location}"))
+        page.on("request", lambda request: request.url.startswith(url) or self.faults.append(request.url))
+
+    def logs_in(self, token: str) -> None:
+        """Start a session without loading the dashboard."""
+        key = self.page.request.post(f"{self.url}login", headers={"authorization": f"Bearer {token}"}).json()
+        name = f"session {urlsplit(self.url).path}"
+        self.page.context.add_init_script(f"localStorage[{name!r}] ??= {key['session_key']!r}")
+
+    def opens(self, view: str, *texts: str) -> None:
+        self.page.goto(f"{self.url}#/{view}")
+        self.sees(*texts)
+
+    def sees(self, *texts: str) -> None:
+        """Wait for each text. `*` stands for anything."""
+        for text in texts:
+            pattern = ".*".join(map(re.escape, text.split("*"))).replace("\\ ", r"\s*")
+            expect(self.main).to_contain_text(re.compile(pattern, re.DOTALL))
+
+    def presses(self, *keys: str) -> None:
+        for key in keys:
+            self.page.keyboard.press(key)
+
+    def tabs_to(self, target: Locator) -> None:
+        target.wait_for()
+        for _ in range(100):
+            before = target.evaluate("one => one.compareDocumentPosition(document.activeElement)")
+            if not before:
+                return
+            self.presses("Tab" if before & 2 else "Shift+Tab")
+        raise AssertionError(f"{target} cannot be reached with the keyboard")
+
+    def chooses(self, name: str, role: str = "button") -> None:
+        """Use only the keyboard."""
+        self.tabs_to(self.main.get_by_role(role, name=name, exact=True))
+        self.presses("Enter")
+
+    def waits_for_data(self) -> None:
+        expect(self.page.locator("h1")).to_be_visible()
+        expect(self.page.locator("[aria-busy]")).to_have_count(0)
+
+    def finds_it_accessible(self) -> None:
+        """Check the dark theme on a phone, and the light one on a desktop."""
+        self.waits_for_data()
+        if not self.page.evaluate("() => Boolean(window.axe)"):
+            self.page.evaluate(Axe().axe_script)
+        for size, theme in ((PHONE, "dark"), (DESKTOP, "light")):
+            self.page.set_viewport_size(size)
+            self.page.emulate_media(color_scheme=theme)
+            found = self.page.evaluate(
+                """async () => (await axe.run({resultTypes: ["violations"], preload: false})).violations
+                    .map((one) => `${one.id}: ${one.nodes[0].html} ${one.nodes[0].failureSummary}`)"""
+            )
+            assert not found, (self.page.url, theme, found)
+            assert self.page.evaluate("() => document.documentElement.scrollWidth") == size["width"], self.page.url

@@ -1,0 +1,92 @@
+"""Takes screenshots of a real cluster: empty, busy, with a job of a million tasks, and in an outage.
+
+python -m tests.system.dashboard.screenshots DIRECTORY [SECONDS of work before the busy ones]
+"""
+
+import math
+import sys
+import time
+from itertools import product
+from pathlib import Path
+
+from tests.support.cluster import Cluster
+from tests.support.rest import Http
+from tests.system.dashboard.browser import DESKTOP, PHONE, Person, chromium
+
+BUSY = {
+    "overview": "",
+    "job": "jobs/nightly-17",
+    **{tab: f"jobs/nightly-17?tab={tab}" for tab in ("tasks", "errors", "events", "spec")},
+    **{tab: f"jobs/convert?tab={tab}" for tab in ("timeline", "logs")},
+    "running": "jobs/render",
+    "waiting": "jobs/train-9",
+    "members": "jobs/replicate",
+    "executor": "executors/e1",
+    **{page: page for page in ("jobs", "executors", "masters", "schedules", "projects", "api")},
+}
+CONVERT = r"""printf '\033[1mconvert\033[0m part {index}\n'; seq -f 'page %g written' 12; sleep 0.$(({index} % 9 + 1))
+[ $(({index} % 23)) != 7 ] || { printf '\033[31mno space left on device\033[0m\n' >&2; exit 3; }"""
+
+
+def make_busy(http: Http, seconds: float) -> None:
+    def submit(id: str, *, waits: bool = False, **job: object) -> None:
+        http("POST", "jobs", {"id": id, **job})
+        while waits and not http("GET", f"jobs/{id}?wait=30s")["ended_at_ms"]:
+            pass
+
+    work = {"function": "work:index", "path": [str(Path(__file__).parent)], "attempts": 1}
+    http("PUT", "projects/research", {"weight": 3, "slots_max": 2_000})
+    http("PUT", "projects/media", {"slots_max": 9})
+    for name, cron in {"backup": "30 2 * * *", "reports": "0 8-18 * * *", "sync": "*/20 * * * *"}.items():
+        http("POST", "schedules", {"name": name, "cron": cron, "job": {"argv": ["true"]}})
+    http("POST", "schedules/sync/trigger")
+    groups = [
+        work | {"name": "resize", "count": 5_000},
+        work | {"name": "index", "count": 995_000, "after": ["resize"]},
+        work | {"name": "pack", "count": 40, "after": ["index"]},
+    ]
+    submit("nightly-17", group=groups, project="research", labels={"team": "search"}, waits=True)
+    submit("convert", argv=["sh", "-c", CONVERT], count=80, attempts=2, waits=True)
+    submit("train-9", argv=["true"], count=8, resources={"gpu": 1}, project="research")
+    submit("replicate", type="fake", config={"worker-count": 2})
+    for number in range(int(seconds / 5)):
+        submit(f"import-{number}", **work, count=int(4_000 + 2_000 * math.sin(number / 11) + number * 7_919 % 1_500))
+        time.sleep(5)
+    submit("render", argv=["sleep", "3"], count=600, project="media")
+    http("POST", "executors/e4/drain")
+
+
+def take(person: Person, directory: Path, views: dict[str, str]) -> None:
+    for name, view in views.items():
+        person.opens(view)
+        person.page.wait_for_timeout(600)
+        person.waits_for_data()
+        for size, theme in product((PHONE, DESKTOP), ("dark", "light")):
+            person.page.set_viewport_size(size)
+            person.page.emulate_media(color_scheme=theme)
+            person.page.wait_for_timeout(100)
+            person.page.screenshot(path=directory / f"{name}-{size['width']}-{theme}.png")
+
+
+def main(directory: Path, seconds: float) -> None:
+    config = {"http": {"cluster-name": "example"}}
+    with Cluster(masters=3, executors=4, slots=6, master_config=config) as cluster, chromium() as browser:
+        address = cluster.http_addresses["m1"]
+        person = Person(browser.new_page(), f"http://{address}/")
+        take(person, directory, {"login": "login"})
+        person.logs_in(cluster.admin_token())
+        person.page.goto("about:blank")
+        take(person, directory, {"empty": ""})
+        make_busy(Http.of(cluster), seconds)
+        take(person, directory, BUSY)
+        for name in ("m2", "m3"):
+            cluster.kill(name)
+        person.sees("No quorum*This page shows")
+        take(person, directory, {"outage": "", "outage-masters": "masters"})
+        print(*person.faults, sep="\n")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) not in (2, 3):
+        sys.exit(__doc__)
+    main(Path(sys.argv[1]), float(sys.argv[2]) if sys.argv[2:] else 10)

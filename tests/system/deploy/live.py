@@ -1,0 +1,408 @@
+"""Tests the image, docker-compose clusters and the pods of the helm chart with real containers, and injects faults.
+
+    make deploy_test
+
+The test stops everything that it has started. With `--where-possible`, it succeeds if this machine cannot run a
+docker engine, or is too slow to finish within `--within` seconds.
+"""
+
+import argparse
+import json
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+from tests.system.deploy.closed import (
+    HAS_LANDLOCK,
+    Executor,
+    check_keys_are_private,
+    check_strangers_are_refused,
+    check_tasks_are_apart,
+)
+from tests.system.deploy.engine import (
+    COMPOSE,
+    IMAGE,
+    PROMETHEUS_IMAGE,
+    Docker,
+    Failed,
+    Impossible,
+    base_images,
+    engine,
+    log,
+    set_time_limit,
+)
+from tests.system.deploy.manifests import Manifests
+from tests.system.deploy.pods import CONFIG_HOME, MARKS, RUN_ENGINE, Cluster, until
+from tests.system.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
+
+PODS: Final = Path("/tmp/df/pods")  #: volumes of the pods of the helm chart
+DATA: Final = Path("/tmp/df/master")  #: data of the masters of docker-compose
+SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
+NEXT_IMAGE: Final = "dataflow:next"
+LOCAL_IMAGE: Final = "dataflow:local"  #: from `build-local`
+EXECUTOR: Final = Executor("executor-0", "/var/lib/tiflow/executor")
+#: the groups of the chart, and their values
+GROUPS: Final[Mapping[Executor, Mapping[str, str]]] = {
+    Executor("test-executor-0", "/data", group="default"): {},
+    Executor("test-executor-plain-0", "/data", "basic", "tiflow", "plain"): {
+        "taskUser": "",
+        "config": f"[sandbox]\nrequire = {json.dumps(HAS_LANDLOCK)}",
+    },
+    Executor("test-executor-uids-0", "/data", "user-without-tmp", "", "uids"): {
+        "config": '[sandbox]\nlevel = "user"\ntask-uids = "70000-99999"'
+    },
+}
+OVER_BASE_BYTES_MAX: Final = 200_000_000
+#: parts of error messages of pip and apt that mean that the network is not available
+NETWORK: Final = ("Could not connect", "Failed to fetch", "Max retries", "Read timed out", "Temporary failure")
+
+
+def build(docker: Docker, command: str = "build", image: str = IMAGE) -> None:
+    environment = {"BUILD_ARGS": "--network=host", "DOCKER_BUILDKIT": "0", "TIFLOW_IMAGE": image}
+    try:
+        docker.run("bash", RUN_ENGINE, command, env=environment, timeout_s=1_200)
+    except Failed as error:
+        if any(words in str(error) for words in NETWORK):
+            raise Impossible(f"cannot download packages for the image: {error}") from error
+        raise
+    sizes = [int(docker.run("docker", "inspect", "-f", "{{.Size}}", name)) for name in (image, "python:3.11-slim")]
+    over_base = sizes[0] - sizes[1]
+    log(f"built {image}: {sizes[0] / 1e6:.0f} MB, {over_base / 1e6:.0f} MB more than its base")
+    if over_base > OVER_BASE_BYTES_MAX:
+        raise Failed(f"the image adds {over_base / 1e6:.0f} MB to its base; at most {OVER_BASE_BYTES_MAX / 1e6:.0f}")
+
+
+def deploy_cluster(cluster: Cluster) -> None:
+    cluster.deploy("3m1e.yaml")
+    if "removing" in cluster.deploy("3m1e.yaml"):
+        raise Failed("a second deployment of the same file removes something")
+    refusals = {
+        "has its data in /tmp/df/master": cluster.rejection("deploy", "3m1e.yaml", TIFLOW_DATA="/tmp/df/other"),
+        "the number of masters cannot change": cluster.rejection("deploy", "1m1e.yaml"),
+        "there is no image dataflow:none: build it": cluster.rejection(
+            "deploy", "3m1e.yaml", TIFLOW_IMAGE="dataflow:none"
+        ),
+        "and it cannot be pulled": cluster.rejection("deploy", "3m1e.yaml", TIFLOW_MYSQL_IMAGE="mysql:none"),
+    }
+    for words, stderr in refusals.items():
+        if words not in stderr:
+            raise Failed(f"run-engine.sh printed {stderr!r}, expected: {words}")
+
+
+def kill_leader(cluster: Cluster) -> None:
+    cluster.submit("leader", 60)
+    leader = cluster.leader()
+    cluster.docker("kill", cluster.container(leader))
+    log(f"killed the container of the leader, {leader}")
+    cluster.finished("leader", 60)
+    cluster.docker("start", cluster.container(leader))
+    # commands run in this container, and need the CA and the token that the master saves when it starts
+    until("the master is healthy", lambda: cluster.health(leader) == "healthy")
+
+
+def pause_mysql(cluster: Cluster) -> None:
+    cluster.docker("pause", cluster.container("mysql"))
+    log("paused MySQL")
+    cluster.submit("mysql", 40)
+    cluster.finished("mysql", 40)
+    cluster.docker("unpause", cluster.container("mysql"))
+
+    def projected() -> bool:
+        query = "select state from tiflow.jobs where id = 'mysql'"
+        return "Finished" in cluster.compose("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", query)
+
+    until("the job in MySQL", projected)
+    until("MySQL is healthy", lambda: cluster.health("mysql") == "healthy")
+    log("MySQL runs again and contains the job")
+
+
+def scale_out(cluster: Cluster) -> None:
+    cluster.deploy("3m3e.yaml")
+    if cluster.executors() != {"executor-0", "executor-1", "executor-2"}:
+        raise Failed(f"expected 3 executors, got {cluster.executors()}")
+    log("scaled from one executor to three")
+
+
+def disconnect_executor(cluster: Cluster) -> None:
+    cluster.submit("network", 80)
+    container = cluster.container("executor-0")
+    cluster.docker("network", "disconnect", "tiflow_default", container)
+    log("disconnected executor-0 from its network")
+    cluster.finished("network", 80)
+    cluster.docker("network", "connect", "--alias", "executor-0", "tiflow_default", container)
+    until("executor-0 is back", lambda: "executor-0" in cluster.executors())
+
+
+def upgrade(cluster: Cluster) -> None:
+    cluster.docker("tag", IMAGE, NEXT_IMAGE)
+    cluster.submit("upgrade", 80)
+    for master in cluster.masters:
+        cluster.compose("up", "--detach", "--no-deps", "--wait", "--force-recreate", master, image=NEXT_IMAGE)
+        until(f"{master} has caught up", cluster.caught_up)
+    log("replaced the masters, one at a time")
+    cluster.finished("upgrade", 80)
+
+
+def scale_in(cluster: Cluster) -> None:
+    cluster.submit("fewer", 60)
+    printed = cluster.deploy("3m1e.yaml")
+    if "removing what is not in" not in printed or not printed.count("executor-1 executor-2"):
+        raise Failed(f"the output does not name the removed containers: {printed}")
+    left = {name for name in cluster.services() if name.startswith("executor-")}
+    if left != {"executor-0"}:
+        raise Failed(f"expected only executor-0, got {left}")
+    cluster.finished("fewer", 60)
+    log("scaled from three executors to one")
+
+
+def _containers(cluster: Cluster) -> list[str]:
+    return sorted(map(cluster.container, cluster.services()), reverse=True)  # masters first
+
+
+def _wait_until_healthy(cluster: Cluster, services: set[str]) -> None:
+    until("healthy containers", lambda: all(cluster.health(name) == "healthy" for name in services))
+
+
+def reboot(cluster: Cluster) -> None:
+    """The cluster comes back without any command, with its tokens, its logs and its running job."""
+    token = cluster.tiflow("token", "create", "before-reboot", "--role", "viewer").strip()
+    cluster.tiflow("job", "run", "/dev/stdin", input='id = "logs"\ntype = "command"\nargv = ["echo", "kept"]')
+    cluster.submit("reboot", 20)
+    until("a running task", (MARKS / "reboot-0").exists)
+    services = cluster.services()
+    with cluster.engine.powered_off(_containers(cluster)):
+        log("killed all containers")
+    _wait_until_healthy(cluster, services)
+    cluster.finished("reboot", 20)
+    (MARKS / "token").write_text(token)
+    if (logs := cluster.tiflow_on_host("--token-file", str(MARKS / "token"), "job", "logs", "logs")) != "kept\n":
+        raise Failed(f"expected the log from before the reboot, got {logs!r}")
+
+
+def reboot_with_an_empty_tmp(cluster: Cluster) -> None:
+    """The masters have lost their data, and restore the jobs from MySQL."""
+    script = "until test -e /marks/rebooted; do sleep 0.2; done"
+    cluster.tiflow(
+        "job", "submit", "/dev/stdin", input=f'id = "long"\ntype = "command"\nargv = ["sh", "-c", "{script}"]'
+    )
+    query = ("exec", "-T", "mysql", "mysql", "-utiflow", "-ptiflow", "-Ne", "select id from tiflow.jobs")
+    until("the job in MySQL", lambda: "long" in cluster.compose(*query))
+    services = cluster.services()
+    with cluster.engine.powered_off(_containers(cluster)):
+        shutil.rmtree(DATA)
+        (MARKS / "rebooted").touch()
+    until("the end of the restored job", lambda: cluster.job("long")["state"] == "Finished")
+    cluster.finished("leader", 60)
+    cluster.tiflow_on_host("job", "list")  # with the token and the CA from before
+    _wait_until_healthy(cluster, services)
+
+
+def refuse_strangers(cluster: Cluster) -> None:
+    check_strangers_are_refused(cluster, "executor-0", "server-master-0", "/keys/ca.pem")
+
+
+def keep_keys_private(cluster: Cluster) -> None:
+    check_keys_are_private(cluster, EXECUTOR)
+    for job in (
+        'type = "command"\nargv = ["sh", "-c", "! getent hosts mysql"]\nattempts = 1',
+        'type = "fake"\n[config]\nworker-count = 1\ntarget-tick = 3\ntick-interval = "100ms"',
+    ):
+        cluster.tiflow("job", "run", "/dev/stdin", input=job)
+
+
+def keep_tasks_apart(cluster: Cluster) -> None:
+    check_tasks_are_apart(cluster, EXECUTOR)
+
+
+def call_from_the_host(cluster: Cluster) -> None:
+    cluster.tiflow_on_host("job", "run", str(REPOSITORY / "examples/command.toml"))
+    cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
+
+
+def read_results_outside_the_network(cluster: Cluster) -> None:
+    """With only the CA, the token of a submitter, and the published ports of a follower."""
+    cluster.tiflow("project", "set", "outside")
+    token = cluster.tiflow("token", "create", "outside", "--role", "submitter", "--project", "outside").strip()
+    leader = cluster.leader()
+    number = next(number for number, name in enumerate(cluster.masters) if name != leader)
+    addresses = (f"127.0.0.1:1{number}240", f"127.0.0.1:1{number}250")
+    environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": "/nonexistent"}
+    program = (sys.executable, "-m", "tests.system.deploy.outside")
+    cluster.engine.run(*program, *addresses, f"{SAVED_TOKEN}.ca.pem", token, env=environment)
+
+
+def add_monitoring(cluster: Cluster) -> None:
+    """Grafana does not run: Debian has no package of it."""
+    changes = {"prometheus": {"image": PROMETHEUS_IMAGE}, "grafana": {"profiles": ["unused"]}}
+    (MARKS / "monitoring.yaml").write_text(json.dumps({"services": changes}))
+    cluster.deploy("3m1e.yaml", COMPOSE / "monitoring.yaml", MARKS / "monitoring.yaml")
+
+    def ask(path: str) -> Any:
+        answer = cluster.engine.run("curl", "-sSf", "--noproxy", "*", f"http://127.0.0.1:9090/api/v1/{path}")
+        return json.loads(answer)["data"]
+
+    def health() -> list[str]:
+        return [target["health"] for target in ask("targets")["activeTargets"]]
+
+    until("Prometheus scrapes two paths of three masters", lambda: health() == ["up"] * 6)
+    if not ask("rules")["groups"]:
+        raise Failed("Prometheus has not loaded the alerts")
+
+
+def _stop(cluster: Cluster) -> None:
+    cluster.stop()
+    volumes = cluster.docker("volume", "ls", "--quiet", "--filter", "label=com.docker.compose.project=tiflow").split()
+    if left := [*cluster.services(), *volumes, *CONFIG_HOME.glob("tiflow/tokens/*")]:
+        raise Failed(f"still there after stop: {left}")
+
+
+def reinstall_with_the_old_data(cluster: Cluster) -> None:
+    """`stop` keeps the data of the masters. The keys and MySQL are new."""
+    cluster.submit("before", 2)
+    cluster.finished("before", 2)
+    shutil.copy(SAVED_TOKEN, MARKS / "token")
+    _stop(cluster)
+    cluster.deploy("3m3e_with_tls.yaml")
+    cluster.finished("before", 2)
+    cluster.submit("again", 30)
+    cluster.finished("again", 30)
+    try:
+        cluster.tiflow_on_host("--token-file", str(MARKS / "token"), "job", "list")
+    except Failed as refusal:
+        if "token" not in str(refusal).partition("\n")[2]:
+            raise
+    else:
+        raise Failed("the token of the removed installation still works")
+
+
+def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
+    _stop(cluster)
+    shutil.rmtree(DATA)
+    cluster.deploy("1m1e.yaml", image=LOCAL_IMAGE)
+    if jobs := json.loads(cluster.tiflow("job", "list", "--json")):
+        raise Failed(f"a new cluster has jobs: {jobs}")
+    cluster.tiflow_on_host("job", "run", str(REPOSITORY / "examples/command.toml"))
+    cluster.deploy("1m3e.yaml", image=LOCAL_IMAGE)
+    if len(cluster.executors()) != 3:
+        raise Failed(f"expected 3 executors, got {cluster.executors()}")
+    cluster.submit("single", 12)
+    cluster.finished("single", 12)
+
+
+def run_the_pods_of_the_chart(cluster: Cluster) -> None:
+    cluster.stop()
+    values = (
+        "executor.replicas=1,executor.slots=2,metadata.mysql.enabled=false,"
+        "chaosTestCase.enabled=true,chaosTestCase.duration=1s,chaosTestCase.jobs=1,chaosTestCase.workers=2"
+    )
+    groups = json.dumps({executor.group: group for executor, group in GROUPS.items() if group})
+    options = ("--set", values, "--set-json", f"executorGroups={groups}")
+    rendered = run(str(TOOLS / "helm4"), "template", "test", str(ENGINE / "helm/tiflow"), *options)
+    if rendered.returncode != 0:
+        raise Failed(rendered.stderr)
+    services = Manifests(rendered.stdout).to_compose(PODS)
+    (PODS / "pods.yaml").write_text(json.dumps(services))
+    cluster.start(PODS / "pods.yaml", [f"test-server-master-{number}" for number in range(3)])
+    until("all executors", lambda: len(cluster.executors()) == len(GROUPS))
+    for pod in ("test-test", "test-chaos-test-case"):
+        cluster.compose("run", "--rm", "-T", "--use-aliases", pod)
+
+
+def keep_the_chart_closed(cluster: Cluster) -> None:
+    master = "test-server-master-0.test-server-master.default.svc"
+    check_strangers_are_refused(cluster, "test-executor-0", master, "/keys/ca.crt")
+    for executor in GROUPS:
+        check_keys_are_private(cluster, executor)
+        check_tasks_are_apart(cluster, executor)
+
+
+def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
+    """Like `helm uninstall` and `helm install`, with a lost volume of an executor."""
+    token = cluster.tiflow("token", "create", "ada", "--role", "viewer").strip()
+    cluster.compose("down")
+    for path in (PODS / "test-executor-uids-0/data").iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    cluster.compose("up", "--detach", "--wait")  # an executor is healthy only with a certificate
+    cluster.compose("run", "--rm", "-T", "test-test")
+    cluster.compose("exec", "-T", "-e", f"TIFLOW_TOKEN={token}", cluster.masters[0], "/tiflow", "job", "list")
+
+
+STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
+    "compose": (
+        deploy_cluster,
+        refuse_strangers,
+        keep_keys_private,
+        keep_tasks_apart,
+        call_from_the_host,
+        read_results_outside_the_network,
+        kill_leader,
+        pause_mysql,
+        scale_out,
+        disconnect_executor,
+        upgrade,
+        scale_in,
+        reboot,
+        reboot_with_an_empty_tmp,
+        add_monitoring,
+        reinstall_with_the_old_data,
+        reinstall_with_one_master_and_the_local_build,
+    ),
+    "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
+}
+
+
+def _remove_files() -> None:
+    for directory in (MARKS, CONFIG_HOME, PODS, DATA):
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.system.deploy.live")
+    parser.add_argument("--where-possible", action="store_true")
+    parser.add_argument("--within", type=int, default=0, metavar="SECONDS")
+    parser.add_argument("--only", choices=STEPS)
+    options = parser.parse_args(argv)
+    set_time_limit(options.within)
+    _remove_files()
+    MARKS.mkdir(parents=True)
+    MARKS.chmod(0o1777)
+    began_s = time.monotonic()
+    passed = 0
+    try:
+        with ExitStack() as stack:
+            docker = stack.enter_context(engine())
+            mysql = base_images(docker)
+            build(docker)
+            if options.only != "chart":
+                build(docker, "build-local", LOCAL_IMAGE)
+            passed += 1
+            docker.network("own")
+            cluster = Cluster(docker, mysql)
+            stack.callback(cluster.stop)
+            stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
+            for step in STEPS[options.only] if options.only else chain(*STEPS.values()):
+                step(cluster)
+                passed += 1
+                log(f"ok: {step.__name__.replace('_', ' ')}")
+    except Impossible as reason:
+        log(f"SKIPPED: {reason}")
+        return 0 if options.where_possible else 1
+    except Failed as broken:
+        log(f"FAILED: {broken}")
+        print(f"{passed} passed, 1 failed in {time.monotonic() - began_s:.0f}s")
+        return 1
+    finally:
+        _remove_files()
+    log("all tests passed")
+    print(f"{passed} passed in {time.monotonic() - began_s:.0f}s")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,468 @@
+"""Tests of the helm chart: rendered manifests match the schemas of Kubernetes, and invalid values are rejected."""
+
+import os
+import re
+import shutil
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from sqlalchemy import make_url
+
+from tests.system.deploy.api_server import api_server
+from tests.system.deploy.manifests import Manifests
+from tests.system.deploy.tools import ENGINE, run, tool
+from tiflow import chaos
+from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
+from tiflow.config.executor_groups import parse_executor_groups
+from tiflow.config.master import MasterConfig, load_master
+from tiflow.master.access.identity import Identity
+from tiflow.rpc.tls import MASTER_HOST
+from tiflow.security import tokens
+
+CHART = str(ENGINE / "helm" / "tiflow")
+HELMS = ("helm3", "helm4")
+SECRETS = "security.caSecret=c,security.joinSecret=j,security.metricsSecret=m,security.testSecret=t"
+GROUP = "executorGroups.g"
+SCALED = "executor.autoscaling.enabled=true,executor.slots=1"
+ACCOUNT = (
+    "executor.serviceAccount.create=true,executor.serviceAccount.name=prod,"
+    "executor.serviceAccount.annotations.role=prod"
+)
+#: for --set, or the paths of files
+VALUES = {
+    "defaults": "",
+    "laptop": f"{CHART}/values-laptop.yaml",
+    "five masters, hard": "serverMaster.replicas=5,serverMaster.antiAffinity=hard,executor.antiAffinity=none",
+    "empty keys": "imagePullSecrets=null,serverMaster.config=null,executor.config=null,executor.labels=null,"
+    f"executor.tolerations=null,executor.podAnnotations=null,{GROUP}.resources.limits.memory=null",
+    "own secrets": f"{SECRETS},metadata.mysql.existingSecret=db",
+    "own database": "metadata.mysql.enabled=false,metadata.externalUrlSecret=db,security.caSecret=c",
+    "only a group": f"fullnameOverride=flow,executor.enabled=false,{GROUP}.replicas=2,"
+    "ingress.enabled=true,ingress.controller=traefik,ingress.hosts={flow.example.org}",
+    "insecure": f"security.insecure=true,chaosTestCase.enabled=true,serviceMonitor.enabled=true,{SCALED},"
+    "results.acceptReruns=true",
+    "overrides": f"{ACCOUNT},{GROUP}.serviceAccount.create=true,{GROUP}.serviceAccount.annotations.role=other,"
+    f"executor.podDisruptionBudget.minAvailable=3,{GROUP}.maxUnavailable=2,"
+    f"executor.nodeSelector.pool=a,executor.nodeSelector.os=linux,{GROUP}.nodeSelector.pool=null,"
+    f"executor.labels.zone=eu,{GROUP}.labels.zone=null,executor.config=[env]\nslots = '1',"
+    "executor.containerSecurityContext.capabilities.add={SYS_PTRACE,KILL},"
+    "serverMaster.extraVolumes[0].name=tmp,serverMaster.extraVolumes[0].emptyDir.medium=Memory,"
+    "serverMaster.readinessProbe.httpGet.path=/healthz,backup.enabled=true,backup.suspend=true",
+    "everything": str(Path(__file__).with_name("values-everything.yaml")),
+}
+INVALID = {
+    "serverMaster.replicas=2": "replicas",
+    "serverMster.replicas=3": "serverMster",
+    "executor.slots=-1": "slots",
+    "executor.antiAffinity=maybe": "antiAffinity",
+    "metadata.mysql.storage.size=big": "size",
+    "image.pullPolicy=Sometimes": "pullPolicy",
+    "chaosTestCase.enabled=true,chaosTestCase.duration=soon": "duration",
+    "chaosTestCase.workers=0": "workers",
+    "serviceMonitor.interval=often": "interval",
+    "executor.config=[security]": "executor.config: the chart sets security; remove it",
+    "executor.config=slots = 8": "use the value executor.slots",
+    f"{GROUP}.config=drain-timeout = '1h'": f"use the value {GROUP}.terminationGracePeriodSeconds",
+    "serverMaster.config=data-dir = '/x'": "serverMaster.config: the chart sets data-dir",
+    "serverMaster.config=http.cluster-name = 'x'": "below a line [http]",
+    f"{SCALED},serverMaster.config=[executor-groups.default]": "the chart sets [executor-groups.default]",
+    "metadata.externalUrlSecret=db": "set metadata.mysql.enabled = false",
+    "executor.labels.build=20261225": "executor.labels.build = 20261225: must be a text",
+    "executor.labels.a/b=c": 'executor.labels: the name "a/b" must be',
+    "executor.labels.a=b\\,c": "without a comma",
+    f"{GROUP}.resources.limits.memory=256Mi": f"lower {GROUP}.resources.requests.memory",
+    "executor.containerSecurityContext.runAsUser=1000": 'set executor.taskUser: ""',
+    f"{GROUP}.podSecurityContext.runAsNonRoot=true": f'set {GROUP}.taskUser: ""',
+    f"{ACCOUNT},{GROUP}.serviceAccount.annotations.role=other": "give each its own serviceAccount.name",
+    "tls.enabled=false": "tls: was replaced by security",
+    f"{GROUP}.replica=1": "replica",
+    f"{GROUP}.env[0].name=A": f"use {GROUP}.extraEnv",
+    f"{GROUP}.labels.group=h": "this label is the name of the group",
+    f"{GROUP}.config=[labels]": f"move the labels to {GROUP}.labels",
+    "executorGroups.default.replicas=1": "set the values of the default group in executor",
+    "executor.autoscaling.enabled=true": "set executor.slots or executor.resources.limits.cpu",
+    f"{SCALED},executor.autoscaling.kind=hpa,executor.autoscaling.minReplicas=0": "only KEDA scales to zero",
+    SCALED: "tasks would run twice",
+    "results.store=file:///r,executor.config=[results]": "remove [results] from",
+    "ingress.enabled=true": "ingress.hosts is empty",
+    f"fullnameOverride={'x' * 27}": "set a shorter fullnameOverride",
+    "secretsJob=null": "use --reset-then-reuse-values",
+}
+Output = tuple[int, str, str]  #: exit code, stdout, stderr
+
+
+def template(helm: str, settings: str, *options: str) -> Output:
+    values = ("--values" if settings.endswith(".yaml") else "--set", settings) if settings else ()
+    done = run(tool(helm), "template", "test", CHART, *values, *options)
+    return done.returncode, done.stdout, done.stderr
+
+
+def templates(settings: Mapping[str, str]) -> dict[tuple[str, str], Output]:
+    """Render the chart with each of the settings and each version of helm, in parallel."""
+    keys = [(helm, name) for helm in HELMS for name in settings]
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        return dict(zip(keys, pool.map(lambda key: template(key[0], settings[key[1]]), keys), strict=True))
+
+
+@pytest.fixture(scope="module")
+def rendered() -> dict[tuple[str, str], Output]:
+    return templates(VALUES)
+
+
+@pytest.fixture(scope="module")
+def installed(rendered: dict[tuple[str, str], Output]) -> Manifests:
+    """The release with most values, and with the Secrets that its hook creates."""
+    manifests = Manifests(rendered["helm4", "everything"][1])
+    done = manifests.run_hook()
+    assert done.returncode == 0, done.stderr
+    return manifests
+
+
+def write_files(manifests: Manifests, name: str, directory: Path) -> None:
+    """Write the settings and keys of a StatefulSet."""
+    for volume in manifests.pod("StatefulSet", name)["volumes"]:
+        if "configMap" in volume or manifests.secrets():
+            for path, (text, _) in manifests.files(volume).items():
+                (directory / path).write_text(text.replace('"/keys/', f'"{directory}/'))
+
+
+def master_settings(manifests: Manifests, directory: Path) -> MasterConfig:
+    write_files(manifests, "test-server-master", directory)
+    addresses = {"addr": "0.0.0.0:10240", "advertise_addr": "m0:10240"}
+    return load_master(str(directory / "master.toml"), data_dir=str(directory / "data"), **addresses)
+
+
+def executor_settings(manifests: Manifests, name: str, directory: Path) -> ExecutorConfig:
+    write_files(manifests, name, directory)
+    args = manifests.pod("StatefulSet", name)["containers"][0]["args"]
+    options: dict[str, Any] = {
+        key: [one.removeprefix(f"--{key}=") for one in args if one.startswith(f"--{key}=")]
+        for key in ("labels", "resources", "join")
+    }
+    return load_executor(str(directory / "executor.toml"), addr="0.0.0.0:10241", advertise_addr="e0:10241", **options)
+
+
+@pytest.mark.parametrize("helm", HELMS)
+def test_the_chart_passes_lint(helm: str):
+    done = run(tool(helm), "lint", "--strict", CHART)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("version", ["1.31", "1.37"])
+def test_the_rendered_manifests_are_valid(version: str, rendered: dict[tuple[str, str], Output], tmp_path: Path):
+    for (helm, name), (code, _, stderr) in rendered.items():
+        assert code == 0, f"{helm}, {name}: {stderr}"
+    # remove duplicates, because most documents do not depend on the values
+    documents = dict.fromkeys(text.strip() for _, all, _ in rendered.values() for text in all.split("\n---\n"))
+    masters = sum("kind: StatefulSet\nmetadata:\n  name: test-server-master\n" in text for text in documents)
+    file = tmp_path / "all.yaml"
+    file.write_text("\n---\n".join(documents))
+
+    done = run(tool("venv/bin/kubernetes-validate"), "--strict", "-k", version, str(file))
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert (done.stdout + done.stderr).count("passed for resource statefulset/test-server-master ") == masters > 3
+
+
+def test_pods_have_the_documented_names_and_peers(rendered: dict[tuple[str, str], Output]):
+    _, text, _ = rendered["helm4", "defaults"]
+    peers = ",".join(f"test-server-master-{number}.test-server-master.default.svc:10240" for number in range(3))
+    assert f"--peers={peers}" in text
+    assert f"--join={peers}" in text
+    for name in ("test-server-master", "test-executor", "test-metastore-framework-mysql"):
+        assert f"kind: StatefulSet\nmetadata:\n  name: {name}\n" in text
+    assert "replicas: 4" in text
+    assert "publishNotReadyAddresses: true" in text
+    assert "chaos" not in text
+
+
+def test_the_chaos_test_case_has_valid_options(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "everything"][1])
+    pod = manifests.pod("Job", "test-chaos-test-case")
+    container = pod["containers"][0]
+    given = dict(one.split("=") for one in container["args"])
+
+    assert (manifests.objects["Job", "test-chaos-test-case"]["spec"]["backoffLimit"], pod["restartPolicy"]) == (
+        0,
+        "Never",
+    )
+    assert container["command"] == ["tini", "--", "python3", "-m", "tiflow.chaos"]
+    assert (given["--duration"], given["--jobs"], given["--advertise-host"]) == ("20m", "2", "$(POD_IP)")
+    assert given.keys() <= {option for parameter in chaos.cli.params for option in parameter.opts}
+    assert {one["name"] for one in container["env"]} >= {"TIFLOW_MASTER_ADDRS", "TIFLOW_CA_PATH", "TIFLOW_TOKEN_FILE"}
+
+
+@pytest.mark.parametrize("name", ["defaults", "insecure"])
+def test_the_settings_of_pods_are_valid_and_secure_by_default(
+    name: str, rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    manifests = Manifests(rendered["helm4", name][1])
+    for config in (master_settings(manifests, tmp_path), executor_settings(manifests, "test-executor", tmp_path)):
+        assert config.security.insecure == (name == "insecure")
+
+
+def test_a_setting_restarts_only_the_pods_that_use_it():
+    def checksums(settings: str) -> list[str]:
+        _, text, stderr = template("helm4", settings)
+        assert "checksum/config" in text, stderr
+        return re.findall(r"checksum/config: (\S+)", text)
+
+    executor, master = checksums("")
+    assert checksums("executor.slots=3")[1] == master
+    assert checksums("executor.slots=3")[0] != executor
+    assert checksums("serverMaster.config=keepalive-ttl = '7s'")[0] == executor
+
+
+def test_invalid_values_are_rejected_with_the_name_of_the_key():
+    for (helm, settings), (code, _, stderr) in templates({settings: settings for settings in INVALID}).items():
+        assert code != 0, f"{helm} accepts {settings}"
+        assert INVALID[settings] in stderr, f"{helm}, {settings}: {stderr}"
+
+
+def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(installed: Manifests):
+    pod, secrets = installed.pod("StatefulSet", "test-executor"), installed.secrets()
+    files = {path: file for volume in pod["volumes"] for path, file in installed.files(volume).items()}
+
+    assert files.keys() == {"executor.toml", "ca.crt", "token"}
+    assert files["token"] == (secrets["test-join"]["token"], 0o400)
+    assert "--sandbox-user=tiflow-task" in pod["containers"][0]["args"]
+    assert "fsGroup" not in pod["securityContext"]
+    assert re.findall(r"'(?:secretName|secretKeyRef)': '?([^,']+)", str(pod)) == ["test-join"]
+    assert secrets["test-join"].keys() == {"ca.crt", "token"}, "the node of an executor can read the whole Secret"
+
+
+def test_masters_accept_the_generated_keys_and_tokens(installed: Manifests, tmp_path: Path):
+    identity = Identity(master_settings(installed, tmp_path))
+
+    assert identity.auth == "required"
+    roles = {token.digest: token.role for token in identity.configured}
+    for purpose, role in {"join": "join", "metrics": "metrics", "test": "submitter", "backup": "admin"}.items():
+        assert roles[tokens.parse(installed.secrets()[f"test-{purpose}"]["token"])[1]] == role
+
+
+def test_prometheus_sends_its_token_only_to_masters(installed: Manifests):
+    for endpoint in installed.objects["ServiceMonitor", "test-server-master"]["spec"]["endpoints"]:
+        assert endpoint["authorization"] == {"credentials": {"name": "test-metrics", "key": "token"}}
+        ca = {"secret": {"name": "test-metrics", "key": "ca.crt"}}
+        assert endpoint["tlsConfig"] == {"ca": ca, "serverName": MASTER_HOST}
+    assert "authorization" not in str(installed.objects["PodMonitor", "test-executor"])
+
+
+@pytest.mark.parametrize("name", ["defaults", "everything"])
+def test_the_chart_renders_the_same_each_time(name: str, rendered: dict[tuple[str, str], Output]):
+    assert template("helm4", VALUES[name]) == rendered["helm4", name]
+
+
+def test_with_own_secrets_the_chart_creates_none_and_needs_no_rights(rendered: dict[tuple[str, str], Output]):
+    text = rendered["helm4", "own secrets"][1]
+    assert not {kind for kind, _ in Manifests(text).objects} & {"Secret", "Job", "Role"}
+    assert not re.search(r"ame: \"?test-(ca|join|metrics)\b", text)
+
+
+def test_the_hook_says_what_to_do_if_the_named_ca_is_missing(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "own database"][1])
+    done = manifests.run_hook()
+    assert (done.returncode, manifests.secrets()) == (1, {})
+    assert re.fullmatch(r"security.caSecret = c: .*; create it first\n", done.stderr)
+
+
+def test_the_hook_uses_a_password_from_the_values(installed: Manifests):
+    secret = installed.secrets()["test-metastore-framework-mysql"]
+    assert secret["password"] == make_url(secret["url"]).password == "p@ss word"
+    assert len(secret["root-password"]) >= 24
+
+
+def test_an_upgrade_keeps_keys_and_tokens(installed: Manifests, rendered: dict[tuple[str, str], Output]):
+    upgraded, before = Manifests(rendered["helm4", "everything"][1]), installed.secrets()
+    upgraded.objects |= {key: deepcopy(one) for key, one in installed.objects.items() if key[0] == "Secret"}
+    del upgraded.objects["Secret", "test-metrics"]
+    upgraded.objects["Secret", "test-join"]["data"]["ca.crt"] = ""  # as after a renewal of the CA
+
+    done = upgraded.run_hook()
+
+    assert done.returncode == 0, done.stderr
+    after = upgraded.secrets()
+    assert {name for name in before if after[name] != before[name]} == {"test-metrics"}
+    assert after["test-metrics"]["ca.crt"] == before["test-ca"]["tls.crt"]
+
+
+def test_an_upgrade_changes_nothing_that_kubernetes_cannot_change(rendered: dict[tuple[str, str], Output]):
+    objects = Manifests(rendered["helm4", "defaults"][1]).objects
+    for name, component, size, policy in (
+        ("test-server-master", "server-master", "10Gi", "Parallel"),
+        ("test-executor", "executor", "10Gi", "Parallel"),
+        ("test-metastore-framework-mysql", "mysql", "8Gi", None),
+    ):
+        spec = objects["StatefulSet", name]["spec"]
+        labels = {"name": "tiflow", "instance": "test", "component": component}
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}}
+        assert spec["selector"] == {"matchLabels": {f"app.kubernetes.io/{key}": one for key, one in labels.items()}}
+        assert spec["volumeClaimTemplates"] == [{"metadata": {"name": "data"}, "spec": claim}]
+        assert (spec["serviceName"], spec.get("podManagementPolicy")) == (name, policy)
+
+
+def test_an_upgrade_of_insecure_pods_is_refused_with_a_remedy(
+    rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    (tmp_path / "kubeconfig").touch(0o600)
+    with api_server(Manifests(rendered["helm3", "insecure"][1]).objects, tmp_path) as port:
+        options = (
+            *("--dry-run=server", f"--kube-apiserver=https://127.0.0.1:{port}", "--kube-token=token"),
+            *(f"--kube-ca-file={tmp_path}/ca.crt", f"--kubeconfig={tmp_path}/kubeconfig"),
+        )
+        assert "run `kubectl delete statefulset" in template("helm3", "", *options)[2]
+        assert template("helm3", "security.insecure=true", *options)[0] == 0
+
+
+def test_labels_and_resources_in_the_settings_of_executors_still_apply(tmp_path: Path):
+    settings = "executor.config=[labels]\nzone='eu'\n[resources]\ngpu=1,executor.resources.limits.nvidia\\.com/gpu=2"
+    config = executor_settings(Manifests(template("helm4", settings)[1]), "test-executor", tmp_path)
+    assert (config.labels, config.resources) == ({"zone": "eu"}, {"gpu": 1})
+
+
+def test_each_pod_has_the_pod_keys(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "everything"][1])
+    wanted = yaml.safe_load(Path(VALUES["everything"]).read_text())["tests"]
+    pods = [manifests.pod(*key) for key in manifests.objects if key[0] in ("StatefulSet", "Job", "CronJob", "Pod")]
+
+    assert len(pods) == 12
+    for pod in pods:
+        container, *sidecars = pod["containers"]
+        for key in ("initContainers", "nodeSelector", "priorityClassName", "runtimeClassName", "hostAliases"):
+            assert pod[key] == wanted[key]
+        assert sidecars == wanted["sidecars"]
+        assert pod["affinity"]["nodeAffinity"] == wanted["affinity"]["nodeAffinity"]
+        assert pod["topologySpreadConstraints"][0]["labelSelector"]
+        assert (pod["imagePullSecrets"], pod["tolerations"][0]["key"]) == ([{"name": "mirror"}], "dedicated")
+        assert pod["volumes"][-1:] == wanted["extraVolumes"]
+        assert container["volumeMounts"][-1:] == wanted["extraVolumeMounts"]
+        assert (container["env"][-1:], container["envFrom"][-1:]) == (wanted["extraEnv"], wanted["envFrom"])
+        assert re.fullmatch(r"mirror.example.org/(tiflow@sha256:\w+|trainer:7|mysql:8.4)", container["image"])
+        assert container["securityContext"]["capabilities"]["drop"] == ["ALL"]
+
+
+def test_probes_can_be_changed_replaced_and_removed(installed: Manifests):
+    master = installed.pod("StatefulSet", "test-server-master")["containers"][0]
+    assert (master["readinessProbe"]["periodSeconds"], master["readinessProbe"]["httpGet"]["path"]) == (7, "/readyz")
+    assert master["livenessProbe"].keys() & {"httpGet", "tcpSocket"} == {"tcpSocket"}
+    assert "startupProbe" not in master
+
+
+def test_each_selector_matches_the_pods_of_one_statefulset(installed: Manifests):
+    sets = {name: one["spec"] for (kind, name), one in installed.objects.items() if kind == "StatefulSet"}
+    for name, spec in sets.items():
+        selector = spec["selector"]["matchLabels"].items()
+        assert [other for other in sets if selector <= sets[other]["template"]["metadata"]["labels"].items()] == [
+            name
+        ]
+
+
+def test_a_group_is_merged_over_the_default_one(installed: Manifests, tmp_path: Path):
+    config = executor_settings(installed, "test-executor-gpu", tmp_path)
+    pod = installed.pod("StatefulSet", "test-executor-gpu")
+
+    assert config.labels == {"group": "gpu", "zone": "eu", "model": "a100"}
+    assert (config.slots, config.resources["gpu"]) == (2, "2")
+    assert config.pass_env == (*PASS_ENV, "REGION", "APP_*", "CUDA_*", "NVIDIA_*")
+    assert pod["securityContext"]["runAsNonRoot"], "an empty value of a group must replace that of executor"
+    assert ("ServiceAccount", pod["serviceAccountName"]) in installed.objects
+    assert installed.objects["StatefulSet", "test-executor-spare"]["spec"]["replicas"] == 0
+    assert ("StatefulSet", "test-executor-unused") not in installed.objects
+
+
+@pytest.mark.parametrize("helm", HELMS)
+def test_values_of_a_group_win_against_inherited_ones(
+    helm: str, rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    manifests = Manifests(rendered[helm, "overrides"][1])
+    pod = manifests.pod("StatefulSet", "test-executor-g")
+    budget = manifests.objects["PodDisruptionBudget", "test-executor-g"]["spec"]
+    account = manifests.objects["ServiceAccount", pod["serviceAccountName"]]["metadata"]
+
+    assert (budget.get("minAvailable"), budget["maxUnavailable"]) == (None, 2)
+    assert (account["name"], account["annotations"]) == ("test-executor-g", {"role": "other"})
+    assert pod["nodeSelector"] == {"os": "linux"}
+    assert executor_settings(manifests, "test-executor-g", tmp_path).labels == {"group": "g"}
+
+
+def test_overrides_keep_what_pods_need(rendered: dict[tuple[str, str], Output]):
+    manifests = Manifests(rendered["helm4", "overrides"][1])
+    master, executor = (manifests.pod("StatefulSet", f"test-{name}") for name in ("server-master", "executor"))
+    capabilities = executor["containers"][0]["securityContext"]["capabilities"]
+    probe = master["containers"][0]["readinessProbe"]
+
+    assert capabilities == {"add": ["CHOWN", "KILL", "SETGID", "SETUID", "SYS_PTRACE"], "drop": ["ALL"]}
+    assert probe["httpGet"] == {"path": "/healthz", "port": "http", "scheme": "HTTPS"}
+    assert [one["emptyDir"] for one in master["volumes"] if one["name"] == "tmp"] == [{"medium": "Memory"}]
+
+
+def test_suspended_backups_start_no_job(rendered: dict[tuple[str, str], Output]):
+    objects = Manifests(rendered["helm4", "overrides"][1]).objects
+    assert [name for kind, name in objects if kind == "Job"] == ["test-secrets"]
+
+
+def test_the_hook_deletes_no_secret_with_a_common_name(rendered: dict[tuple[str, str], Output]):
+    assert Manifests(rendered["helm4", "everything"][1]).secrets().keys() == {"test-secrets-hook-input"}
+
+
+def test_the_notes_warn_of_unreadable_tokens_and_missing_metrics():
+    def warnings(settings: str) -> str:
+        done = run(tool("helm4"), "install", "test", CHART, "--dry-run=client", "--set", settings)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.partition("\nNOTES:")[2].partition("WARNING")[2]
+
+    settings = (
+        f"{ACCOUNT},{SCALED},executor.autoscaling.kind=hpa,results.acceptReruns=true,prometheusRule.enabled=true"
+    )
+    text = warnings(settings)
+    assert 'set executor.taskUser: ""' in text
+    assert "need the metrics of masters: prometheusRule, executor.autoscaling" in text
+    assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true")
+
+
+def test_the_default_group_can_be_switched_off(rendered: dict[tuple[str, str], Output]):
+    names = {name for kind, name in Manifests(rendered["helm4", "only a group"][1]).objects if kind == "StatefulSet"}
+    assert names == {"flow-server-master", "flow-executor-g", "flow-metastore-framework-mysql"}
+
+
+def test_masters_know_what_executors_of_autoscaled_groups_offer(installed: Manifests, tmp_path: Path):
+    masters = master_settings(installed, tmp_path)
+    groups = parse_executor_groups(masters.executor_groups)
+
+    assert [group.name for group in groups] == ["gpu", "hpa", "prometheus"]
+    for group in groups:
+        name = f"test-executor-{group.name}"
+        config, spec = executor_settings(installed, name, tmp_path), installed.objects["StatefulSet", name]["spec"]
+        assert (group.slots, group.labels, group.capacity) == (config.slots, config.labels, config.capacity)
+        assert config.results.store == masters.results.store == "file:///results"
+        assert "replicas" not in spec
+        assert config.drain_timeout_s == spec["template"]["spec"]["terminationGracePeriodSeconds"] - 10 == 86_400
+
+
+def test_masters_answer_to_the_names_of_keda_and_the_ingress(installed: Manifests, tmp_path: Path):
+    http = master_settings(installed, tmp_path).http
+    url = installed.objects["ScaledObject", "test-executor-gpu"]["spec"]["triggers"][0]["metadata"]["url"]
+
+    assert {make_url(url).host, "tiflow.example.org", "api.example.org"} <= set(http.allowed_hosts)
+    assert http.cluster_name == "production"
+    for one in installed.objects["TriggerAuthentication", "test-autoscaler"]["spec"]["secretTargetRef"]:
+        assert installed.secrets()[one["name"]][one["key"]].startswith("-----BEGIN")
+
+
+def test_the_chart_works_as_a_subchart(tmp_path: Path):
+    shutil.copytree(CHART, tmp_path / "charts" / "tiflow")
+    dependency = {"name": "tiflow", "version": "*", "condition": "tiflow.enabled"}
+    chart = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]}
+    values = {"global": {"imageRegistry": "mirror", "other": 1}, "tiflow": {"enabled": True, "nameOverride": "flow"}}
+    for name, content in {"Chart.yaml": chart, "values.yaml": values}.items():
+        (tmp_path / name).write_text(yaml.dump(content))
+
+    done = run(tool("helm4"), "template", "test", str(tmp_path))
+
+    assert done.returncode == 0, done.stderr
+    assert Manifests(done.stdout).pod("Job", "test-flow-secrets")["containers"][0]["image"].startswith("mirror/")

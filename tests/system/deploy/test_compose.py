@@ -1,0 +1,81 @@
+"""Tests of the docker-compose files, as docker-compose itself parses them."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.system.deploy.tools import ENGINE, run, tool
+
+COMPOSE = ENGINE / "docker-compose"
+CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3), "3m3e_with_tls": (3, 3)}
+
+
+def mounts(service: dict[str, Any]) -> dict[str, str]:
+    """Return the sources of the volumes by their targets; "" for an anonymous one."""
+    return {mount["target"]: mount.get("source", "") for mount in service["volumes"]}
+
+
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
+    done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
+    assert done.returncode == 0, done.stderr
+    services = json.loads(done.stdout)["services"]
+    masters = [service for service in services if service.startswith("server-master-")]
+    executors = [service for service in services if service.startswith("executor-")]
+    assert (len(masters), len(executors)) == CLUSTERS[name]
+    peers = ",".join(f"{master}:10240" for master in masters)
+    published: list[str] = []
+    for service in (*masters, *executors):
+        command = services[service]["command"]
+        assert f"{service}:{10240 if service in masters else 10241}" == command[command.index("--advertise-addr") + 1]
+        if service in executors or len(masters) > 1:
+            assert peers == command[command.index("--peers" if service in masters else "--join") + 1]
+        assert services[service]["read_only"]
+        assert "--ca-path=/keys/ca.pem" in services[service]["entrypoint"]
+        assert mounts(services[service])["/keys"] == ("keys-masters" if service in masters else f"keys-{service}")
+        published += [port["published"] for port in services[service].get("ports", [])]
+    assert len(set(published)) == len(published) == 2 * len(masters)
+    data = {mounts(services[master])["/tmp/df/master"] for master in masters}
+    assert data == {f"/tmp/df/master/{number}" for number in range(1, len(masters) + 1)}
+
+
+def test_the_files_of_the_monitoring_exist():
+    files = [word for name in ("3m1e", "monitoring") for word in ("-f", str(COMPOSE / f"{name}.yaml"))]
+    done = run(tool("venv/bin/docker-compose"), *files, "config", "--format", "json")
+    assert done.returncode == 0, done.stderr
+    services = json.loads(done.stdout)["services"]
+    sources = [
+        mount["source"]
+        for name in ("prometheus", "grafana")
+        for mount in services[name]["volumes"]
+        if mount["type"] == "bind"
+    ]
+    assert len(sources) == 5
+    assert all(Path(source).is_file() for source in sources)
+    for name in ("prometheus", "grafana"):
+        assert not services[name]["networks"].keys() & services["executor-0"]["networks"].keys(), "it has no login"
+
+    targets = re.findall(r"([\w-]+):10250", (COMPOSE / "monitoring/prometheus.yml").read_text())
+    assert targets == [name for name in services if name.startswith("server-master-")]
+
+
+def test_executors_share_no_keys_and_no_data_with_masters_or_each_other(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TIFLOW_DATA", "/srv/tiflow")
+    done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / "3m3e.yaml"), "config", "--format", "json")
+    services = json.loads(done.stdout)["services"]
+
+    master = services["server-master-2"]
+    assert mounts(master)["/tmp/df/master"] == "/srv/tiflow/3"
+    for name in ("executor-0", "executor-1", "executor-2"):
+        own = {"/config": str(COMPOSE / "config"), "/keys": f"keys-{name}", "/var/lib/tiflow/executor": ""}
+        assert "--data-dir=/var/lib/tiflow/executor" in services[name]["entrypoint"]
+        assert mounts(services[name]) == own
+        assert f"--tokens={name}:join:/keys/{name}.token" in master["entrypoint"]
+
+
+def test_no_file_of_docker_compose_or_systemd_turns_security_off():
+    files = [path for directory in (COMPOSE, ENGINE / "systemd") for path in directory.rglob("*") if path.is_file()]
+    assert [path.name for path in files if "insecure" in path.read_text()] == []

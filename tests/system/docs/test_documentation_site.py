@@ -1,0 +1,34 @@
+"""`make docs`: the documentation as a site."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+
+
+def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts(tmp_path: Path):
+    command = [
+        sys.executable,
+        "-m",
+        "sphinx",
+        "--fail-on-warning",
+        "--keep-going",
+        "-q",
+        "-b",
+        "html",
+        "docs",
+        str(tmp_path),
+    ]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+    loaded = re.compile(
+        r"""<(?:script|img|iframe)[^>]+src="[^"]*//|<link[^>]+rel="(?!canonical)[^>]+href="[^"]*//|@import|url\(["']?https?:"""
+    )
+    files = [path for suffix in ("html", "css") for path in tmp_path.rglob(f"*.{suffix}")]
+    assert len(files) > 20
+    assert [path.name for path in files if loaded.search(path.read_text())] == []
+    assert "run_python" in (tmp_path / "searchindex.js").read_text()

@@ -1,0 +1,16 @@
+"""The examples of long-running jobs, which need many slots."""
+
+from collections.abc import Callable
+
+from tests.api.test_jobs import WITH_JOB_MASTERS
+from tests.support.cluster import Cluster
+from tiflow.spec.job_file import load_job
+
+
+def test_every_example_of_a_long_running_job_runs(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=1, slots=10)
+    paths = [path for path in WITH_JOB_MASTERS if path.stem != "replicate"]  # it needs databases, and never ends
+    jobs = [cluster.client().submit(load_job(str(path))) for path in paths]
+
+    assert len(jobs) >= 2
+    assert [job.wait(timeout_s=120).state for job in jobs] == ["Finished"] * len(jobs)

@@ -1,0 +1,193 @@
+"""Executors of a real cluster: resource usage, results and logs, full disks, repeated assignments and failures."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually
+from tests.support.work import marks
+from tiflow.errors import NotFound
+
+WORK = [str(Path(marks.__file__).parent)]
+BURN = "x = bytearray(80 << 20); x[::4096] = x[::4096]; sum(range(2_000_000))"
+
+NewCluster = Callable[..., Cluster]
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """A file system of 32 MiB."""
+    path = tmp_path / "disk"
+    path.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=32m", "tmpfs", path], check=False).returncode:
+        assert not os.environ.get("CI"), "CI must not skip"
+        pytest.skip("mounting needs root")
+    yield path
+    subprocess.run(["umount", "-l", path], check=True)
+
+
+def test_the_resource_usage_of_tasks_is_shown_for_jobs_and_tasks_and_in_metrics(cluster: Cluster):
+    client = cluster.client()
+    job = client.run_command([sys.executable, "-c", BURN], count=2)
+    python = client.run_python("marks:burn", [80] * 2, path=WORK)
+    job.wait(timeout_s=30)
+    python.wait(timeout_s=30)
+
+    for one in (job, python):
+        (group,) = one.info().groups
+        assert 0.02 < group.cpu_s < 20
+        assert 80 << 20 < group.memory_bytes < 400 << 20
+    for task in python.tasks(group="main"):
+        assert task.cpu_s is not None
+        assert 0.01 < task.cpu_s < 10
+        assert task.memory_bytes is not None
+        assert task.memory_bytes > 80 << 20
+    shown = cluster.cli("job", "get", python.id, "--json", check=True)
+    assert json.loads(shown.stdout)["groups"][0]["cpu_s"] > 0.02
+    leader = cluster.wait_leader()
+    lines = cluster.get(leader).splitlines()
+    (line,) = [line for line in lines if line.startswith("tiflow_task_cpu_seconds_total ")]
+    assert float(line.split()[1]) > 0.04
+
+
+def test_results_and_logs_are_deleted_with_their_job(cluster: Cluster):
+    client = cluster.client()
+    job = client.run_python("marks:big", [4_096] * 4, path=WORK)
+    talking = client.run_python("marks:talk", ["a"] * 4, path=WORK)
+    other = client.run_python("marks:big", [4_096] * 4, path=WORK)
+    for one in (job, talking, other):
+        assert one.wait(timeout_s=20).state == "Finished"
+
+    def kept(uid: int) -> list[Path]:
+        return [path for name in cluster.executors for path in cluster.data_dir(name).glob(f"*/{uid}")]
+
+    assert kept(job.uid)
+    assert kept(talking.uid)
+    client.delete(job.id)
+    client.delete(talking.id)
+
+    eventually(lambda: not kept(job.uid) and not kept(talking.uid))
+    assert kept(other.uid)
+    assert [len(result.value) for result in other.results()] == [4_096] * 4
+
+
+def test_recent_output_of_a_task_can_be_read_and_followed(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    go = tmp_path / "go"
+    script = f"echo early; sleep 2; echo between; while ! test -e {go}; do sleep 0.1; done; echo late"
+    job = client.run_command(["sh", "-c", script])
+    eventually(lambda: "between" in cluster.cli("job", "logs", job.id).stdout)
+    (task,) = job.tasks()
+    log = next(cluster.data_dir(task.executor).glob(f"logs/{job.uid}/main/0.1.out"))
+    eventually(lambda: Path(f"{log}.at").exists())
+
+    recent = cluster.cli("job", "logs", job.id, "--task", "0", "--attempt", "1", "--since", "1h", check=True)
+    old = log.stat().st_mtime - 3_600
+    os.utime(log, (old, old))
+    nothing = cluster.cli("job", "logs", job.id, "--since", "10m", check=True)
+    go.touch()
+    followed = cluster.cli("job", "logs", job.id, "-f", check=True)
+
+    assert recent.stdout == "early\nbetween\n"
+    assert nothing.stdout == ""
+    assert followed.stdout == "early\nbetween\nlate\n"
+    assert cluster.cli("job", "logs", job.id, "--since", "10").returncode == 2
+
+
+def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small_disk: Path, new_cluster: NewCluster):
+    config = {"retention": {"disk-reserve": "4MiB"}}
+    cluster = new_cluster(masters=1, executors=1, executor_config=config)
+    cluster.add_executor("e2", data_dir=small_disk / "e2")
+    cluster.wait_executors(2)
+    client, ballast = cluster.client(), small_disk / "ballast"
+
+    ballast.write_bytes(bytes(29 << 20))
+    eventually(lambda: {one.name: one.unhealthy for one in client.executors()} == {"e1": "", "e2": "disk full"})
+    job = client.run_python("marks:whoami", range(200), path=WORK, outputs=[])
+    assert set(results := [result.value for result in job.results()]) == {results[0]}
+    assert "e2 is alive, unhealthy: disk full" in cluster.cli("executor", "list", check=True).stderr
+
+    ballast.unlink()
+    eventually(lambda: not any(one.unhealthy for one in client.executors()))
+    more = client.run_python("marks:slow", [0.2] * 4, path=WORK)
+    eventually(lambda: {task.executor for task in more.tasks()} >= {"e1", "e2"})
+    assert more.wait(timeout_s=20).state == "Finished"
+
+
+FORGET_FIRST_ASSIGNMENT = """
+from tiflow.exec.agent import Agent
+
+assign, forgotten = Agent.assign, []
+
+def forget_the_first(self, assignments, now):
+    return assign(self, [one for one in assignments if forgotten or forgotten.append(one)], now)
+
+Agent.assign = forget_the_first
+"""
+
+
+def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster: NewCluster):
+    """Normally the leader sends each assignment only once per session."""
+    config = {"keepalive-interval": "100ms"}
+    cluster = new_cluster(masters=1, executors=1, master_config=config, patches={"e1": FORGET_FIRST_ASSIGNMENT})
+
+    job = cluster.client().run_command(["true"])
+
+    assert job.wait(timeout_s=20).state == "Finished"
+    eventually(lambda: "session_diverged" in cluster.log("m1"))
+
+
+#: an excluded executor stays excluded for the whole test, and its lost task avoids it, also on a slow machine
+LONG_EXCLUSION = """
+from tiflow.sched import admission, limits, model
+
+admission.LIMITS = limits.ClusterLimits(excluded_ms=600_000)
+model.APART_MS = 600_000
+"""
+
+
+def test_an_executor_that_dies_repeatedly_is_excluded_and_its_job_succeeds(new_cluster: NewCluster, tmp_path: Path):
+    """The other executor has no free slot. The lost task waits for it, and does not return to the excluded one."""
+    ttl = {"keepalive-ttl": "60s"}  # so that the guardian reports each death before the lease expires
+    cluster, go = (
+        new_cluster(masters=1, executors=1, master_config=ttl, patches={"m1": LONG_EXCLUSION}),
+        tmp_path / "go",
+    )
+    client, wait = cluster.client(), ["sh", "-c", f"while ! test -e {go}; do sleep 0.05; done"]
+    long = client.run_command(wait)
+    eventually(lambda: [task.state for task in long.tasks()] == ["running"])
+    cluster.add_executor("sick")
+    cluster.wait_executors(2)
+    job = client.run_command(wait)
+    eventually(lambda: [task.state for task in job.tasks()] == ["running"])
+
+    for count in range(1, 4):
+        # the guardian must know the leader, and the leader must know of the death before the executor is restarted
+        eventually(lambda count=count: cluster.log("sick").count("session_opened") == count)
+        cluster.kill("sick")
+        eventually(lambda count=count: count in [one.failures for one in client.executors()])
+        cluster.restart("sick")
+    cluster.wait_executors(2)
+    (excluded,) = [one for one in client.executors() if one.excluded_ms]
+    listed = cluster.cli("executor", "list", check=True).stderr
+    (task,) = job.tasks()
+    go.touch()
+
+    assert (excluded.name, excluded.failures, excluded.running) == ("sick", 3, 0)
+    assert "alive, excluded for" in listed
+    assert "3 failures, last: its agent died" in listed
+    assert (task.state, task.attempt) == ("waiting", 2)
+    assert job.wait(timeout_s=20).state == "Finished"
+
+    (task,) = job.tasks()
+    assert (task.state, task.attempt, task.executor) == ("succeeded", 2, "e1")
+    steps = [(one.attempt, one.kind, one.executor) for one in client.story(job.id).steps if one.kind != "started"]
+    assert steps == [(1, "placed", "sick"), (1, "lost", "sick"), (2, "placed", "e1"), (2, "succeeded", "e1")]
+    assert "its agent died" in cluster.cli("job", "story", job.id, "--task", "main/0", check=True).stdout
+    with pytest.raises(NotFound, match="the group has 1 tasks, numbered from 0"):
+        client.story(job.id, group="main", index=7)

@@ -1,0 +1,48 @@
+"""A job that changes the state of its processes does not affect later jobs on the same executor."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from tests.support.cluster import REPOSITORY, Cluster
+from tests.support.work.rude import POLITE, RUDE
+from tiflow.client.client import Client
+from tiflow.errors import NotFound
+from tiflow.spec.model import RetryPolicy
+
+WORK = REPOSITORY / "tests/support/work"
+ONCE = RetryPolicy(attempts=1)
+
+
+def outcome(client: Client, name: str) -> Any:
+    """Run a polite function as a job. Return its result, its error and its logs."""
+    job = client.run_python("rude:be_polite", [name], path=WORK, retry=ONCE, outputs=[])
+    job.wait(timeout_s=60)
+    (result,) = job.results(outcomes=True)
+    output = []
+    with suppress(NotFound):  # it wrote nothing
+        output = sorted((chunk.stream, chunk.data) for chunk in job.logs())
+    return result.value, result.error, output
+
+
+@pytest.fixture(scope="module")
+def executor() -> Iterator[tuple[Client, dict[str, Any]]]:
+    """A client of a cluster with one slot, and the outcomes of the polite functions before any rude one has run."""
+    with Cluster(masters=1, executors=1) as cluster:
+        client = cluster.client()
+        yield client, {name: outcome(client, name) for name in POLITE}
+
+
+@settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(rude=st.lists(st.sampled_from(sorted(RUDE)), min_size=1, max_size=3), polite=st.sampled_from(sorted(POLITE)))
+def test_a_job_is_not_affected_by_the_job_before(
+    executor: tuple[Client, dict[str, Any]], rude: list[str], polite: str
+):
+    client, fresh = executor
+    client.run_python("rude:be_rude", rude, path=WORK, retry=ONCE, outputs=[]).wait(timeout_s=60)
+
+    assert outcome(client, polite) == fresh[polite]

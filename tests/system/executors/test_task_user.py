@@ -1,0 +1,135 @@
+"""Tasks that run as another user than their executor: `sandbox.user`."""
+
+import os
+import pwd
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from tests.support.cluster import Cluster, channel_of, eventually
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc import tiflow_pb2_grpc as rpc
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+#: as with systemd: only four capabilities, which the kernel does not drop when the user changes
+CAPABILITIES = "-all,+chown,+kill,+setgid,+setuid"
+SETPRIV = (
+    "setpriv",
+    "--no-new-privs",
+    "--securebits=+no_setuid_fixup",
+    *(f"--{kind}={CAPABILITIES}" for kind in ("bounding-set", "inh-caps", "ambient-caps")),
+)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    made = Cluster(
+        masters=1,
+        executors=1,
+        executor_config={"sandbox": {"user": "nobody"}, "pass-env": ["PATH", "TIFLOW_*"]},
+        env={"PASSWORD": "secret"},
+        before=lambda name: SETPRIV if name == "e1" else (),
+    )
+    made.directory.chmod(0o755)
+    (made.directory / "key").write_text("secret")
+    (made.directory / "key").chmod(0o640)
+    for old in (made.data_dir("m1"), made.data_dir("e1") / "logs", made.data_dir("e1") / "results"):
+        old.mkdir(0o755, parents=True)  # as an earlier release has left them
+    with made:
+        yield made
+
+
+def test_tasks_cannot_access_the_files_of_masters_and_executors(cluster: Cluster):
+    script = f"""
+        cd {cluster.directory}
+        for path in key m1 e1 e1/logs e1/journal e1/executor.json e1/lock /proc/{cluster.pid("e1")}/environ; do
+            test -r $path -o -w $path && echo $path
+        done
+        grep -e '^Cap[IPEA].*\t.*[1-9a-f]' /proc/self/status
+        echo $(id -un) $USER $(id -G) >>/dev/stdout
+    """
+    client, user = cluster.client(), pwd.getpwnam("nobody")
+
+    (command,) = client.run_command(["sh", "-c", script], result="stdout", retries_max=0).results()
+    reads = [f"open('/proc/self/{name}').read()" for name in ("status", "environ")]
+    status, environ = (one.value for one in client.run_python("builtins:eval", reads, retries_max=0).results())
+
+    assert command.value == f"nobody nobody {user.pw_gid}\n"
+    assert "Uid:" + f"\t{user.pw_uid}" * 4 in status
+    assert "CapPrm:\t" + "0" * 16 in status
+    assert "secret" not in environ
+
+
+def test_the_executor_does_not_read_its_own_files_for_a_job(cluster: Cluster):
+    client, top = cluster.client(), cluster.directory
+    job = client.run_command(["ln", "-s", str(top), "../files.0.1"], outputs=["x"], retries_max=0).wait(timeout_s=60)
+    assert (top / f"e1/files/{job.uid}/main/0.1").is_symlink()
+    (results := top / f"e1/results/{job.uid}/main").mkdir(parents=True)
+    (results / "0.1").symlink_to(top / "key")  # a Python task can swap its result just before it is moved
+
+    assert list(client.files(job.id)) == []
+    with channel_of("master", client.executors()[0].address) as channel:
+        executor = rpc.ExecutorStub(channel)
+        for file in ("", "key"):
+            with pytest.raises(grpc.RpcError, match="not found"):
+                list(executor.FetchResult(pb.FetchRequest(job_uid=job.uid, group="main", attempt=1, file=file)))
+        with pytest.raises(grpc.RpcError, match="Permission denied"):
+            executor.ReadItems(pb.ReadItemsRequest(file=f"{top}/key"))
+
+
+def test_a_task_cannot_lock_later_tasks_out_of_their_directories(cluster: Cluster):
+    client, parts = cluster.client(), [str(cluster.data_dir("e1") / name) for name in ("work", "results", "files")]
+    script = 'chmod 0 "$@"; chmod 0 ../tmp ..'  # only the last two are its own
+
+    job = client.run_command(["sh", "-c", script, "sh", *parts], outputs=[], retries_max=0).wait(timeout_s=60)
+
+    assert job.state == "Finished"
+    script = "touch x $TMPDIR/x; seq 99999"
+    later = client.run_command(["sh", "-ec", script], result="stdout", outputs=["x"], retries_max=0)
+    assert later.wait(timeout_s=60).state == "Finished"
+    boxes = cluster.data_dir("e1") / "work"
+    eventually(lambda: all(os.path.exists(box / "tmp") for box in boxes.glob("*/")))  # the locked one is removed
+
+
+def test_private_files_of_tasks_are_kept_and_removed(cluster: Cluster):
+    client, data = cluster.client(), cluster.data_dir("e1")
+    script = "umask 077; mkdir a b; echo kept >a/x; touch b/y; chmod 500 a b; head -c 2000000 /dev/zero"
+    client.run_command(["chmod", "500", ".."], outputs=[]).wait(timeout_s=60)
+    job = client.run_command(["sh", "-ec", script], result="stdout", outputs=["a"], retries_max=0)
+
+    assert [len(result.value) for result in job.results()] == [2_000_000]
+    assert [b"".join(client.read_file(file)) for file in client.files(job.id)] == [b"kept\n"]
+    client.delete(job.id)
+    eventually(lambda: not [*data.glob(f"*/{job.uid}"), *data.glob("work/*/c*")])
+
+
+def test_tasks_die_with_their_executor(cluster: Cluster):
+    (mark := cluster.directory / "pid").touch()
+    mark.chmod(0o666)
+    job = cluster.client().run_command(["sh", "-c", f"echo $$ >{mark}; exec sleep 600"])
+    pid = int(eventually(lambda: mark.read_text()))
+
+    cluster.kill("e1", signal.SIGKILL)
+
+    eventually(lambda: not Path(f"/proc/{pid}").exists())
+    job.cancel()
+    cluster.restart("e1")
+    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "Finished"
+
+
+@pytest.mark.parametrize(
+    ("user", "reason"),
+    [
+        ("missing", "there is no such user"),
+        ("root", "must be neither root"),
+        ("nobody", "this user can read key-path"),
+    ],
+)
+def test_an_executor_does_not_start_if_its_key_is_not_protected(cluster: Cluster, user: str, reason: str):
+    files = (f"--{kind}-path=/etc/passwd" for kind in ("ca", "cert", "key"))
+    done = cluster.cli("executor", "--join=127.0.0.1:1", "--data-dir=other", f"--sandbox-user={user}", *files)
+    assert f"sandbox.user = {user}: {reason}" in done.stderr

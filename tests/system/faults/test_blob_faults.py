@@ -1,0 +1,212 @@
+"""The data of jobs when executors, masters, clients, files and disks fail."""
+
+import hashlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+
+import pytest
+
+import tiflow
+from tests.support import stores
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tiflow.spec.items import items_encode
+from tiflow.spec.job_file import parse_job
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+MIB = 1 << 20
+LONG_S = 60 * SLOWDOWN
+CONFIG = {"data": {"lease": "2s"}, "keepalive-ttl": "3s", "keepalive-interval": "200ms"}
+DATA = hashlib.shake_128().digest(3 * MIB)
+#: the disk of a process is full while a file exists
+FULL_DISK = """
+import os
+from tiflow.store.files import BlobFiles
+BlobFiles.room_bytes = lambda self: 1_000 if os.path.exists({path!r}) else 1 << 40
+"""
+
+NewCluster = Callable[..., Cluster]
+
+
+def submit(client: tiflow.Client, **options: object) -> tiflow.JobHandle:
+    """Submit a job with DATA that waits for an executor with the label `later`."""
+    return client.run_python(lambda data: hashlib.sha256(data).digest(), [DATA], selectors=["later"], **options)
+
+
+def is_right(job: tiflow.JobHandle) -> bool:
+    return [result.value for result in job.results()] == [hashlib.sha256(DATA).digest()]
+
+
+def lose(cluster: Cluster, name: str) -> None:
+    cluster.kill_host(name) if name in cluster.executors else cluster.kill(name)
+    shutil.rmtree(cluster.data_dir(name))
+
+
+def test_acknowledged_data_survives_the_loss_of_one_holder_after_another(new_cluster: NewCluster):
+    cluster = new_cluster(masters=3, executors=2, master_config=CONFIG)
+    with cluster.client() as client:
+        job_id = submit(client).id
+    lose(cluster, "e1")
+    cluster.kill(leader := cluster.wait_leader())
+    cluster.wait_leader(other_than=leader)
+    eventually(lambda: len(stores.holders(cluster)) == 2)  # a master stands in for the second executor
+    lose(cluster, "e2")
+
+    cluster.add_executor("e3", labels={"later": "1"})
+    client = cluster.client()
+    assert is_right(client.job(job_id))
+    client.delete(job_id)
+    eventually(lambda: not stores.holders(cluster))
+
+
+def test_executors_that_stop_together_hand_their_data_to_the_masters(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    job = submit(cluster.client())
+    assert stores.holders(cluster) == ["e1", "e2"]
+    for name in ("e1", "e2"):
+        cluster.signal(name, signal.SIGTERM)
+    assert (cluster.wait("e1"), cluster.wait("e2")) == (0, 0)
+
+    cluster.add_executor("e3", labels={"later": "1"})
+    assert is_right(job)
+
+
+def test_a_handle_outlives_the_leader_but_not_its_client(new_cluster: NewCluster):
+    cluster = new_cluster(masters=3, executors=1, master_config=CONFIG)
+    client = cluster.client()
+    client._blobs._routes._is_direct = lambda route, project: False  # as if only the masters could be reached
+    handle = client.put(DATA)
+    script = "import os, tiflow; handle = tiflow.Client().put(bytes(9_000_000)); os._exit(0)"
+    subprocess.run(
+        [sys.executable, "-c", script], env=os.environ | cluster.client_environment(), check=True, timeout=LONG_S
+    )
+    assert stores.holders(cluster, 9_000_000)
+
+    cluster.restart(cluster.wait_leader())
+    eventually(lambda: not stores.holders(cluster, 9_000_000))
+    assert handle.get() == DATA
+    assert client.run(len, handle) == len(DATA)
+
+
+def test_an_expired_handle_is_refused(new_cluster: NewCluster, monkeypatch: pytest.MonkeyPatch):
+    cluster = new_cluster(masters=1, executors=1, master_config=CONFIG | {"data": {"lease": "1s"}})
+    client = cluster.client()
+    monkeypatch.setattr("tiflow.client.blobs.REPORTED_S", 0)
+    with monkeypatch.context() as asleep:
+        asleep.setattr(client._blobs.leases, "_renew", lambda: None)
+        handle = client.put(DATA)
+        eventually(lambda: not stores.holders(cluster))
+
+    with pytest.raises(tiflow.FailedPrecondition, match=r"no longer in the cluster: .* put the value again"):
+        client.run_python(len, [handle])
+
+
+def test_a_damaged_copy_is_replaced_and_never_used(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    handle = (client := cluster.client()).put(DATA)
+    (damaged,) = stores.files(cluster, "e1")
+    damaged.chmod(0o644)
+    damaged.write_bytes(DATA[::-1])
+    client.drain("e2")
+
+    assert client.run(lambda data: data[:100], handle) == DATA[:100]
+    assert damaged.read_bytes() == DATA
+
+
+def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_needed(new_cluster: NewCluster):
+    config = CONFIG | {"data": {"lease": "1s", "quota": "5MiB"}, "metadata": {"retention": "0s"}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config)
+    client = cluster.client()
+    first, second = (client.run_python(len, [DATA]) for _ in range(2))
+    eventually(lambda: all(path.stat().st_mtime > 1 for path in stores.files(cluster, "m1")))
+    client.delete(second.id)
+    cluster.restart("m1")
+    passing = client.put(bytes(MIB))
+    del passing
+    eventually(lambda: len(stores.files(cluster, "e1")) == 1)  # garbage has been collected
+    assert [result.value for result in client.clone(first.id).results()] == [len(DATA)]
+
+    handle = eventually(lambda: client.put(DATA[::-1]), retry=(tiflow.ResourceExhausted,))
+    eventually(lambda: len(stores.files(cluster, "e1")) == len(stores.files(cluster, "m1")) == 1)
+    assert handle.get() == DATA[::-1]
+    with pytest.raises(tiflow.FailedPrecondition, match=r"3 MiB of the data of job .* submit the job again"):
+        eventually(lambda: not client.clone(first.id))
+
+
+def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
+    patch = "from tiflow.exec import blobs; blobs.WAIT_S_MAX = 0.5"
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    job = submit(cluster.client(), retry=tiflow.RetryPolicy(attempts=1))
+    for name in ("e1", "e2"):
+        cluster.pause(name)
+    for name in ("e1", "e2"):
+        lose(cluster, name)
+    cluster.wait_executors(0)
+    cluster._add_executor("e3", 1, None, {"later": "1"})
+    cluster.patch("e3", patch)
+    cluster.restart("e3")
+
+    with pytest.raises(tiflow.TaskFailed, match=r"\(3 MiB, SHA-256 \w+\) is on no executor or master .* submit it"):
+        list(job.results())
+
+
+def test_a_full_disk_refuses_new_data_and_other_executors_run_the_tasks(new_cluster: NewCluster, tmp_path):
+    patches = {name: FULL_DISK.format(path=str(tmp_path / name)) for name in ("m1", "e1", "e2")}
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
+    client = cluster.client()
+    (tmp_path / "e1").touch()
+    handle, small = client.put(DATA), client.put(DATA[:10_000])  # the planner does not care where the small one is
+    assert stores.holders(cluster) == ["m1", "e2"]
+    assert client.run(len, small, retry=tiflow.RetryPolicy(attempts=1), job_timeout_s=LONG_S) == 10_000
+    assert list(client.map(len, [handle] * 4, retry=tiflow.RetryPolicy(attempts=1))) == [len(DATA)] * 4
+
+    (tmp_path / "m1").touch()
+    with pytest.raises(tiflow.ResourceExhausted, match=r"the value \(1 MiB\) .* executor e1 has no room .* lacks"):
+        client.put(os.urandom(MIB))
+    assert client.run(len, handle) == len(DATA)
+    client.drain("e2")
+    with pytest.raises(tiflow.TaskFailed, match="executor e1 has no room for 3 MiB"):
+        client.run(len, handle, retry=tiflow.RetryPolicy(attempts=1))
+
+
+def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
+    client, items = cluster.client(), ["a" * 40_000, "b" * 40_000]
+    group = GroupSpec("main", Command(("printf", "%.1s", "{item}"), result="stdout"), 2, items_encode(items))
+    client.schedules.create("rare", JobSpec("", (group,)), "0 0 1 1 *")
+    eventually(lambda: stores.files(cluster, "m1"))
+    for name in ("e1", "e2"):
+        lose(cluster, name)
+
+    cluster.add_executor("e3")
+    assert [result.value for result in client.schedules.trigger("rare").results()] == ["a", "b"]
+
+
+@pytest.mark.parametrize("can_repeat", [True, False])
+def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluster: NewCluster, tmp_path, can_repeat):
+    patches = {"e2": "from tiflow.exec import task_files; task_files.WAIT_S_MAX = 0.5"}
+    cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
+    client = cluster.client()
+    make = f"mkdir {tmp_path}/{{index}} || {str(can_repeat).lower()} && echo {{index}} > made"
+    groups = [
+        {"name": "a", "argv": ["sh", "-c", make], "count": 4, "outputs": ["made"], "attempts": 1},
+        {"name": "gate", "argv": ["sh", "-c", f"until test -e {tmp_path}/go; do sleep 0.05; done"], "after": ["a"]},
+        {"name": "b", "argv": ["sh", "-c", "cat a/*/made"], "after": ["a", "gate"], "inputs": [{"group": "a"}]},
+    ]
+    groups[2] |= {"count": 3, "result": "stdout", "attempts": 1}
+    job = client.submit(parse_job({"group": groups}, "job", None))
+    eventually(lambda: job.info().succeeded == 4)
+    lost = [task.index for task in client.tasks(job.id, group="a") if task.executor == "e1"]
+    lose(cluster, "e1")  # the only slot that is left must first run the earlier tasks
+    eventually(lambda: [one.name for one in client.executors() if one.state != "gone"] == ["e2"])
+    (tmp_path / "go").touch()
+
+    ended = [one for one in job.results(outcomes=True) if one.group == "b"]
+    assert lost == [task.index for task in client.tasks(job.id, group="a") if task.attempt > 1] != []
+    if can_repeat:
+        assert [one.value for one in ended] == ["0\n1\n2\n3\n"] * 3
+    else:
+        assert ["have failed when they ran again" in one.error for one in ended] == [True] * 3

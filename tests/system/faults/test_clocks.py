@@ -1,0 +1,80 @@
+"""Wrong clocks are shown, and do no lasting harm."""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+from tests.support.clocks import WrongClocks
+from tests.support.cluster import Cluster, eventually
+from tiflow import MasterInfo
+from tiflow.master.clocks import Clocks, correction_ms
+
+NewCluster = Callable[..., Cluster]
+
+
+def every_second(cluster: Cluster) -> Callable[[], list[str]]:
+    """Create a schedule. Return a function that lists the ids of its runs, which contain their times."""
+    file, client = cluster.directory / "job.toml", cluster.client()
+    file.write_text('argv = ["true"]')
+    cluster.cli("schedule", "create", "t", "--cron", "* * * * * *", "--keep", "100", "--file", str(file), check=True)
+    return lambda: [run.id for run in client.schedules.get("t").runs]
+
+
+def id_at(ahead_s: float) -> str:
+    return time.strftime("t-%Y%m%dT%H%M%SZ", time.gmtime(time.time() + ahead_s))
+
+
+def wait_for_a_timely_run(runs: Callable[[], list[str]]) -> None:
+    now = id_at(0)
+    eventually(lambda: any(now < run < id_at(1) for run in runs()))
+
+
+def test_a_cluster_that_formed_two_days_ahead_works_after_the_correction(new_cluster: NewCluster, tmp_path: Path):
+    clocks = WrongClocks(tmp_path, "m1")
+    clocks.set(2 * 86_400, "m1")
+    cluster = new_cluster(masters=1, executors=1, patches=clocks.patches)
+    runs = every_second(cluster)
+    eventually(runs)
+
+    clocks.set(0, "m1")
+
+    assert cluster.client().run_command(["true"]).wait(timeout_s=30).state == "Finished"
+    wait_for_a_timely_run(runs)
+    cluster.restart("m1")
+    with cluster.client().executor() as pool:
+        assert pool.submit(abs, -1).result(30) == 1
+
+
+def test_a_leader_whose_clock_jumps_fires_nothing_and_resigns(new_cluster: NewCluster, tmp_path: Path):
+    clocks = WrongClocks(tmp_path, "m1", "m2", "m3", "e1")
+    cluster = new_cluster(executors=1, patches=clocks.patches)
+    runs = every_second(cluster)
+    eventually(lambda: [len(one.master_clocks_ms) for one in cluster.status().values()] == [2, 2, 2])
+    wrong = cluster.wait_leader()
+
+    clocks.set(3_600.5, wrong)
+    clocks.set(-7.5, "e1")
+
+    cluster.wait_leader(other_than=wrong)
+    wait_for_a_timely_run(runs)
+    assert max(runs()) < id_at(1)
+    warnings = (f"the clock of master {wrong} is 3600.", "the clock of executor e1 is 7.")
+    eventually(lambda: all(map(cluster.cli("raft", "status").stderr.count, warnings)))
+    lines = [line for line in cluster.get(wrong).splitlines() if line.startswith("tiflow_clock_offset")]
+    assert [round(float(line.split()[-1]), -1) for line in lines if '"master"' in line] == [-3_600, -3_600]
+
+
+def test_only_a_majority_on_one_side_corrects_a_clock():
+    cases = [[900], [0, 900], [-900, 900], [900, 5_000], [-5_000, -900], [400, 400]]
+    assert [correction_ms(offsets, 3) for offsets in cases] == [0, 0, 0, 900, -900, 0]
+
+
+async def test_a_leader_with_a_wrong_clock_uses_the_time_of_the_others_if_none_can_take_over():
+    raft, channels = Mock(term=1, is_leader=True), Mock()
+    channels.ask = AsyncMock(side_effect=lambda *_, **__: [MasterInfo(clock_at_ms=9_000_000, disk="low")])
+    clocks = Clocks(Mock(now_ms=lambda: 1_000), raft, ["m2", "m3"], channels)
+
+    await clocks.compare()
+
+    assert (clocks.is_trusted(), round(clocks.now_ms(), -5), raft.transfer.called) == (True, 9_000_000, False)

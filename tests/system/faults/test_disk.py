@@ -1,0 +1,185 @@
+"""Full, failing and hanging disks of real masters: no acknowledged job is lost."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support import strace
+from tests.support.cluster import Cluster, eventually
+from tests.support.submissions import Submissions, assert_no_job_was_lost
+from tests.support.volumes import MIB, Ballast, small_disks
+from tiflow.errors import NoSpace, TiflowError
+
+NewCluster = Callable[..., Cluster]
+Disks = dict[str, Ballast]
+MASTERS = ["m1", "m2", "m3"]
+RESERVE = {"raft": {"disk-reserve-bytes": 8 * MIB}}
+
+
+@pytest.fixture
+def disks(tmp_path: Path) -> Iterator[Disks]:
+    """A small file system for each master. Tests request it before `new_cluster`, so that it is unmounted later."""
+    with small_disks(tmp_path, MASTERS, 32 * MIB) as disks:
+        yield disks
+
+
+def journals(cluster: Cluster, name: str) -> list[Path]:
+    return sorted((cluster.data_dir(name) / "raft").glob("journal-*.log"))
+
+
+def catch_up(cluster: Cluster, name: str) -> None:
+    """Wait until a master has applied all entries that any master has applied at the time of this call."""
+    applied = max(status.applied_index for status in cluster.status().values())
+
+    def caught_up() -> bool:
+        statuses = cluster.status()
+        return name in statuses and statuses[name].applied_index >= applied
+
+    eventually(caught_up)
+
+
+def test_a_leader_whose_disk_is_almost_full_transfers_its_leadership(
+    disks: Disks, new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(executors=0, data_dir=tmp_path, master_config=RESERVE)
+    submissions = Submissions(cluster.client())
+    submissions.wait_for_more()
+    old = cluster.wait_leader()
+
+    disks[old].leave(4 * MIB)
+    cluster.wait_leader(other_than=old)
+    submissions.wait_for_more()
+
+    assert cluster.status()[old].disk == "low"
+    assert "low: " in cluster.cli("raft", "status", check=True).stdout
+    disks[old].remove()
+    eventually(lambda: cluster.status()[old].disk == "ok")
+    assert_no_job_was_lost(cluster, submissions)
+
+
+def test_masters_without_disk_space_refuse_commands_and_recover_by_themselves(
+    disks: Disks, new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(executors=1, data_dir=tmp_path, master_config=RESERVE | {"keepalive-ttl": "3s"})
+    client = cluster.client(timeout_s=3.0)
+    running = client.run_command(["sleep", "8"])
+    eventually(lambda: running.info().running == 1)
+    submissions = Submissions(client)
+    submissions.wait_for_more()
+
+    for disk in disks.values():
+        disk.leave(4 * MIB)
+    eventually(lambda: all(status.disk == "low" for status in cluster.status().values()))
+    leader = cluster.wait_leader()
+
+    def refusal() -> str:
+        with pytest.raises(TiflowError) as caught:
+            client.run_command(["true"])
+        return str(caught.value) if caught.type is NoSpace else ""
+
+    text = eventually(refusal, within_s=20, retry=())
+    assert str(cluster.data_dir(leader)) in text or "data-dir" in text
+    assert "8,388,608 are needed" in text
+    status = cluster.cli("raft", "status")
+    assert (status.returncode, "accepts no new work" in status.stderr) == (1, True)
+    assert cluster.cli("job", "list", check=True).stdout, "reads still work"
+    for disk in disks.values():
+        disk.remove()
+
+    submissions.wait_for_more()
+    assert_no_job_was_lost(cluster, submissions)
+    assert running.wait(timeout_s=30).state == "Finished"
+    assert "lease_lost" not in cluster.log("e1")
+
+
+def test_cancel_delete_and_drain_work_without_disk_space(disks: Disks, new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(executors=1, slots=2, data_dir=tmp_path, master_config=RESERVE)
+    client = cluster.client()
+    canceled, moved = (client.run_command(["sleep", "600"]) for _ in range(2))
+    eventually(lambda: canceled.info().running == moved.info().running == 1)
+    # a schedule that is always due, and cannot fire, must not keep the leader from stopping tasks
+    (tmp_path / "job.toml").write_text('type = "command"\nargv = ["true"]\n')
+    cluster.cli("schedule", "create", "due", "--file", "job.toml", "--cron", "* * * * * *", check=True)
+    for disk in disks.values():
+        disk.leave(5 * MIB)
+    eventually(lambda: all(status.disk == "low" for status in cluster.status().values()))
+    eventually(lambda: "scheduling_paused" in cluster.log(cluster.wait_leader()))
+
+    canceled.cancel()
+    eventually(lambda: canceled.info().state == "Canceled")
+    client.delete(canceled.id)
+    client.drain("e1", deadline_s=0)
+    eventually(lambda: moved.info().running == 0)
+
+    assert "lease_lost" not in cluster.log("e1")
+    for disk in disks.values():
+        disk.leave(MIB)
+    eventually(lambda: all(status.disk_free_bytes < 2 * MIB for status in cluster.status().values()))
+    with pytest.raises(TiflowError):  # the rest of the reserve is for elections
+        cluster.client(timeout_s=1.5).cancel(moved.id)
+    for disk in disks.values():
+        disk.remove()
+
+
+def test_a_write_that_fails_on_a_full_disk_loses_nothing(new_cluster: NewCluster):
+    strace.require()
+    cluster = new_cluster(executors=0)
+    submissions = Submissions(cluster.client())
+    submissions.wait_for_more()
+    old = cluster.wait_leader()
+
+    with strace.inject(cluster.pid(old), "pwrite64", "error=ENOSPC", journals(cluster, old)):
+        cluster.wait_leader(other_than=old)
+        submissions.wait_for_more()
+        eventually(lambda: cluster.status()[old].disk == "full", retry=(KeyError, AssertionError))
+
+    eventually(lambda: cluster.status()[old].disk == "ok")
+    catch_up(cluster, old)
+    eventually(lambda: "raft_disk_full" in cluster.log(old))
+    assert_no_job_was_lost(cluster, submissions)
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "words"),
+    [
+        ("pwrite64", "EIO", "Input/output error"),
+        ("fdatasync", "EIO", "Input/output error"),
+        ("fdatasync", "ENOSPC", "No space left on device"),
+    ],
+)
+def test_a_master_exits_when_its_disk_fails_and_can_be_restarted(
+    new_cluster: NewCluster, call: str, error: str, words: str
+):
+    strace.require()
+    cluster = new_cluster(executors=0)
+    submissions = Submissions(cluster.client())
+    submissions.wait_for_more()
+    old = cluster.wait_leader()
+
+    with strace.inject(cluster.pid(old), call, f"error={error}:when=1", journals(cluster, old)):
+        assert cluster.wait(old) == 5
+    cluster.wait_leader(other_than=old)
+    submissions.wait_for_more()
+
+    message = cluster.log(old).strip().splitlines()[-1]
+    assert message.startswith(f"tiflow: error: data-dir = {cluster.data_dir(old)}: {words}"), message
+    cluster.restart(old)
+    catch_up(cluster, old)
+    assert_no_job_was_lost(cluster, submissions)
+
+
+def test_a_leader_whose_fsync_hangs_is_replaced_before_it_returns(new_cluster: NewCluster):
+    strace.require()
+    cluster = new_cluster(executors=0)
+    submissions = Submissions(cluster.client())
+    submissions.wait_for_more()
+    old = cluster.wait_leader()
+
+    with strace.inject(cluster.pid(old), "fdatasync", "delay_enter=60000000", journals(cluster, old)):
+        cluster.wait_leader(other_than=old)
+        submissions.wait_for_more()
+        eventually(lambda: "raft_disk_stalled" in cluster.log(old))
+
+    catch_up(cluster, old)
+    assert_no_job_was_lost(cluster, submissions)

@@ -1,0 +1,440 @@
+"""Guarantees when processes die, hang and are started again."""
+
+import os
+import shutil
+import signal
+import time
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+import tiflow
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work import marks
+from tiflow.exec import journal, reporter
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.local import LocalKey
+
+WORK = [str(Path(marks.__file__).parent)]
+TTL_S = 3.0
+CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
+LONG_LEASE = {"keepalive-ttl": "600s"}  #: so long that the leader can react only to a report of the death
+LOST_S = TTL_S * 1.1 + 0.5 + 1.0  #: TTL, margin, and one second to place and start the task
+
+NewCluster = Callable[..., Cluster]
+
+
+def spans(file: Path) -> dict[tuple[int, int], tuple[float, float]]:
+    """Return (index, attempt) → the first and the last time at which the attempt was alive."""
+    seen: dict[tuple[int, int], tuple[float, float]] = {}
+    for line in marks.read(file):
+        key = (line["index"], line["attempt"])
+        first, _ = seen.get(key, (line["at"], 0.0))
+        seen[key] = (first, line["at"])
+    return seen
+
+
+def assert_no_task_ran_twice_at_once(file: Path) -> None:
+    by_task: dict[int, list[tuple[int, float, float]]] = {}
+    for (index, attempt), (first, last) in spans(file).items():
+        by_task.setdefault(index, []).append((attempt, first, last))
+    for index, attempts in by_task.items():
+        attempts.sort()
+        for (one, _, ended), (two, began, _) in pairwise(attempts):
+            assert ended < began, f"task {index}: attempt {one} ended {ended - began:.3f} s after attempt {two} began"
+
+
+def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(slots=2)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 4.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+
+    cluster.kill(cluster.wait_leader())
+    killed = time.monotonic()
+    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+
+    assert time.monotonic() - killed < 3.0 * SLOWDOWN
+    assert [result.value for result in job.results()] == [1, 1], "the running attempts were not restarted"
+    assert set(spans(file)) == {(0, 1), (1, 1)}
+
+
+def test_the_tasks_of_an_executor_that_is_killed_run_elsewhere_at_once(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(executors=3, master_config=LONG_LEASE)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 2.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+    lost, executor = next((task.index, task.executor) for task in job.tasks())
+
+    cluster.kill(executor)
+    eventually(lambda: (lost, 2) in spans(file))
+
+    assert sorted(result.value for result in job.results()) == [1, 2]
+    assert_no_task_ran_twice_at_once(file)
+
+
+def test_an_executor_that_is_killed_can_be_started_again_at_once(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(executors=1, master_config=LONG_LEASE)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 1.0]], path=WORK)
+    eventually(lambda: len(spans(file)) == 1)
+
+    cluster.kill("e1")
+    cluster.restart("e1")
+    eventually(lambda: (0, 2) in spans(file))
+
+    assert [result.value for result in job.results()] == [2]
+    assert_no_task_ran_twice_at_once(file)
+
+
+def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, file: Path) -> tiflow.JobHandle:
+    """Run a job whose only task ends on e1 while the only master is paused, and so does not know it."""
+    job = client.run_python("marks:hold", [[str(file), 0.5]], path=WORK)
+    eventually(lambda: len(spans(file)) == 1)
+    cluster.pause("m1")
+    eventually(lambda: any(line["event"] == "end" for line in marks.read(file)))
+    path = str(cluster.data_dir("e1") / "journal")
+    eventually(lambda: any(event.kind == "succeeded" for batch in journal.read(path)[1] for event in batch.events))
+    return job
+
+
+def test_a_finished_task_is_not_repeated_if_the_agent_dies_before_the_leader_knows_it(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=1)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = finish_while_master_hangs(cluster, client, file)
+
+    cluster.kill("e1")
+    cluster.resume("m1")
+    eventually(lambda: {executor.state for executor in client.executors()} == {"gone"})
+
+    assert [result.value for result in job.results()] == [1]
+    assert set(spans(file)) == {(0, 1)}
+
+
+def test_a_finished_task_that_the_leader_does_not_know_is_reported_by_the_next_agent(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(masters=1, executors=1, master_config=LONG_LEASE)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = finish_while_master_hangs(cluster, client, file)
+
+    cluster.kill_host("e1")
+    cluster.resume("m1")
+    cluster.restart("e1")
+    cluster.wait_executors(1)
+
+    assert [result.value for result in job.results()] == [1]
+    assert set(spans(file)) == {(0, 1)}
+
+
+def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluster: NewCluster):
+    cluster = new_cluster(masters=1, executors=1)
+    client = cluster.client()
+    (executor,) = client.executors()
+    cluster_id = cluster.status()["m1"].cluster_id
+
+    def report(**hello: Any) -> str:
+        message = pb.Hello(uid=executor.uid, gone=True, **hello)
+        text = reporter.encode_report([cluster.addresses["m1"]], message, "", LocalKey.load("executor", "e1"))
+        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 5)
+
+    for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):
+        assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"
+    assert report(incarnation=executor.incarnation, cluster_id="another").startswith("refused")
+
+    (after,) = client.executors()
+    assert (after.state, after.incarnation) == ("alive", executor.incarnation)
+    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+
+
+def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 60.0]], path=WORK)
+    eventually(lambda: len(spans(file)) == 1)
+
+    client.cancel(job.id)
+    canceled = time.monotonic()
+
+    assert job.wait(timeout_s=20).state == "Canceled"
+    assert time.monotonic() - canceled < 4.0, "it would be killed after 5 s"
+
+
+def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=2)
+    client, file = cluster.client(), tmp_path / "marks"
+    running = client.run_python("marks:hold", [[str(file), 3.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+
+    cluster.signal("e1", signal.SIGTERM)
+    eventually(lambda: {e.name: e.state for e in client.executors()}["e1"] == "draining")
+    more = client.run_python("marks:echo", range(50), path=WORK)
+    owners = {task.executor for task in more.tasks() if task.executor}
+
+    assert owners <= {"e2"}
+    assert all(result.ok and result.attempt == 1 for result in running.results())
+    assert [result.value for result in more.results()] == list(range(50))
+    assert cluster.wait("e1") == 0
+
+
+def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(master_config=CONFIG)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 2.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+    lost = next(task.index for task in job.tasks() if task.executor == "e1")
+
+    cluster.kill_host("e1")
+    killed = time.monotonic()
+    eventually(lambda: (lost, 2) in spans(file), within_s=20)
+
+    assert TTL_S < time.monotonic() - killed < LOST_S * SLOWDOWN
+    assert sorted(result.value for result in job.results()) == [1, 2]
+    assert_no_task_ran_twice_at_once(file)
+
+
+def test_the_tasks_of_an_executor_that_hangs_are_killed_before_they_start_elsewhere(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(master_config=CONFIG)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 6.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+
+    cluster.pause("e1")
+    eventually(lambda: any(attempt == 2 for _, attempt in spans(file)), within_s=20)
+    cluster.resume("e1")
+
+    assert sorted(result.value for result in job.results()) == [1, 2]
+    assert_no_task_ran_twice_at_once(file)
+    cluster.wait_executors(2)
+
+
+def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(master_config=CONFIG)
+    client, file = cluster.client(), tmp_path / "marks"
+    old = cluster.wait_leader()
+    job = client.run_python("marks:hold", [[str(file), 5.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+
+    cluster.pause(old)
+    cluster.wait_leader(other_than=old)
+    assert client.run_python("marks:echo", range(100), path=WORK).id
+    cluster.resume(old)
+
+    assert [result.value for result in job.results()] == [1, 1]
+    eventually(lambda: cluster.status()[old].role == "follower")
+
+
+def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(master_config=CONFIG)
+    client, file = cluster.client(), tmp_path / "marks"
+    running = client.run_python("marks:hold", [[str(file), 1.5]] * 4, path=WORK)
+    finished = client.run_python("marks:echo", range(100), path=WORK)
+    eventually(lambda: len(spans(file)) >= 1)
+
+    for name in cluster.masters:
+        cluster.kill(name)
+    for name in cluster.masters:
+        cluster.restart(name)
+    cluster.wait_leader()
+
+    assert [result.value for result in finished.results()] == list(range(100))
+    assert len([result for result in running.results() if result.ok]) == 4
+    assert_no_task_ran_twice_at_once(file)
+
+
+def test_a_job_continues_while_one_process_after_the_other_is_killed(new_cluster: NewCluster):
+    cluster = new_cluster(master_config=CONFIG)
+    client = cluster.client()
+    job = client.run_python("marks:slow", [0.01] * 600, path=WORK)
+
+    for name in (cluster.wait_leader(), "e1"):
+        eventually(lambda: job.info().running > 0)
+        cluster.kill(name)
+        cluster.restart(name)
+    results = list(job.results())
+
+    assert [result.index for result in results if result.ok] == list(range(600))
+    finishes = [index for ended in client.history(job.id) for index in range(ended.start, ended.stop)]
+    assert sorted(finishes) == list(range(600))
+
+
+def test_lost_results_are_computed_again_on_another_executor(new_cluster: NewCluster):
+    cluster = new_cluster(executors=1, master_config=CONFIG)
+    client = cluster.client()
+    job = client.run_python("marks:big", [4_096] * 5, path=WORK)
+    job.wait(timeout_s=20)
+
+    cluster.kill("e1")
+    cluster.add_executor("e2")
+    values = [len(result.value) for result in job.results()]
+
+    assert values == [4_096] * 5
+
+
+def test_an_executor_that_stops_releases_tasks_that_have_not_started(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster()
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 0.5]] * 6, path=WORK)
+    eventually(lambda: len(spans(file)) >= 2)
+
+    assert cluster.kill("e1", signal.SIGTERM) == 0
+    results = list(job.results())
+
+    assert all(result.ok for result in results)
+    assert_no_task_ran_twice_at_once(file)
+    assert {executor.name: executor.state for executor in client.executors()}["e1"] == "gone"
+
+
+def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_timeout(
+    new_cluster: NewCluster, tmp_path: Path
+):
+    cluster = new_cluster(executor_config={"drain-timeout": "300ms"})
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 4.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+
+    began = time.monotonic()
+    assert cluster.kill("e1", signal.SIGTERM) == 0
+    stopped_s = time.monotonic() - began
+    results = list(job.results())
+
+    assert stopped_s < 3.0 * SLOWDOWN
+    assert sorted(result.attempt for result in results) == [1, 2]
+    assert all(result.ok for result in results)
+    assert_no_task_ran_twice_at_once(file)
+
+
+def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(new_cluster: NewCluster):
+    cluster = new_cluster(executors=2, slots=1)
+    client = cluster.client()
+    job = client.run_python("builtins:bytes", [1_000 + index for index in range(200)])
+    job.wait(timeout_s=20)
+    lost = {task.index for task in job.tasks(limit=200) if task.executor == "e1"}
+    assert len(lost) > 1
+
+    assert f"only on executor e1: {job.id} ({len(lost)});" in cluster.cli("executor", "drain", "e1").stderr
+
+    cluster.kill("e1")
+    shown = cluster.cli("job", "results", job.id, "--rerun-lost", timeout_s=40)
+
+    assert len(shown.stdout.splitlines()) == 200
+    (line,) = shown.stderr.splitlines()
+    assert line.startswith(f"results of job {job.id} were lost with executor ")
+    assert [event.kind for event in client.events(job.id)].count("ended") == 2
+    assert {task.index for task in job.tasks(limit=200) if task.attempt == 2} == lost
+    assert len(list(client.results(job.id))) == 200, "other readers get the new results"
+
+
+def first_child(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
+
+
+def test_a_guardian_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(master_config=CONFIG)
+    client, file = cluster.client(), tmp_path / "marks"
+    job = client.run_python("marks:hold", [[str(file), 6.0]] * 2, path=WORK)
+    eventually(lambda: len(spans(file)) == 2)
+    reaper = first_child(cluster.pid("e1"))
+    guardian = first_child(reaper)
+
+    for pid in (reaper, guardian):  # the reaper would resume the guardian
+        os.kill(pid, signal.SIGSTOP)
+    eventually(lambda: not Path(f"/proc/{guardian}").exists())
+
+    assert sorted(result.value for result in job.results()) == [1, 2]
+    assert_no_task_ran_twice_at_once(file)
+
+
+def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):
+    cluster = new_cluster(executors=0)
+    leader = cluster.wait_leader()
+    for name in [name for name in cluster.masters if name != leader]:
+        cluster.kill(name)
+
+    eventually(lambda: cluster.leader() is None)
+    status = cluster.cli("raft", "status", "--json")
+    began = time.monotonic()
+    listed = cluster.cli("--master-addrs", cluster.addresses[leader], "job", "list", timeout_s=40)
+
+    assert status.returncode == 1
+    assert listed.returncode == 7
+    assert ["no quorum" in line for line in listed.stderr.splitlines()] == [True, True]  # a note, then the error
+    assert time.monotonic() - began < 30 * SLOWDOWN
+
+
+def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster):
+    cluster = new_cluster()
+    old = cluster.wait_leader()
+    to = next(name for name in cluster.masters if name != old)
+
+    done = cluster.cli("raft", "transfer", to, check=True)
+
+    assert cluster.addresses[to] in done.stdout
+    assert cluster.wait_leader() == to
+    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    unknown = cluster.cli("raft", "transfer", "m9")
+    assert unknown.returncode == 2
+    assert "m9" in unknown.stderr
+
+
+def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewCluster):
+    cluster = new_cluster()
+    client = cluster.client()
+    job = client.run_python("marks:echo", range(1_000), path=WORK)
+    job.wait(timeout_s=20)
+
+    cluster.cli("raft", "snapshot", check=True)
+    eventually(lambda: all(status.snapshot_index > 0 for status in cluster.status().values()))
+    for name in cluster.masters:
+        cluster.kill(name)
+    for name in cluster.masters:
+        cluster.restart(name)
+    cluster.wait_leader()
+
+    assert [result.value for result in job.results()] == list(range(1_000))
+
+
+def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewCluster):
+    cluster = new_cluster(executors=1)
+    client = cluster.client()
+    job = client.run_python("marks:echo", range(100), path=WORK)
+    job.wait(timeout_s=20)
+    wiped = next(name for name in cluster.masters if name != cluster.wait_leader())
+    cluster.cli("raft", "snapshot", check=True)
+
+    cluster.kill(wiped)
+    shutil.rmtree(cluster.data_dir(wiped))
+    cluster.restart(wiped)
+    eventually(lambda: cluster.status()[wiped].role == "follower", retry=(KeyError,))
+    for name in cluster.masters:
+        if name != wiped and name != cluster.leader():
+            cluster.kill(name)
+
+    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert [result.value for result in job.results()] == list(range(100))
+
+
+def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
+    cluster = new_cluster(master_config=CONFIG)
+    client = cluster.client()
+    job = client.run_python("marks:slow", [0.02] * 500, path=WORK)
+
+    for name in cluster.masters:
+        assert cluster.kill(name, signal.SIGTERM) == 0
+        cluster.restart(name)
+        eventually(lambda: len(cluster.status()) == 3)
+        cluster.wait_leader()
+
+    results = list(job.results())
+    assert [result.value for result in results] == [None] * 500
+    assert {result.attempt for result in results} == {1}
+    assert all("Traceback" not in cluster.log(name) for name in cluster.masters)

@@ -1,0 +1,53 @@
+"""Work continues when executors cannot reach the leader, but the other masters can."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster import REPOSITORY, SLOWDOWN, Cluster, eventually
+from tests.support.network import Network, enter_own_network
+from tests.support.work import marks
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="network namespaces need root")
+def test_a_follower_relays_the_session_while_the_leader_cannot_be_reached():
+    subprocess.run([sys.executable, "-m", "tests.system.faults.test_relay"], cwd=REPOSITORY, check=True)
+
+
+def scenario() -> None:
+    network = Network(["m1", "m2", "m3", "e1"])
+    config = {"keepalive-ttl": f"{5 * SLOWDOWN:g}s"}
+    with Cluster(executors=1, slots=2, network=network, tls=True, master_config=config) as cluster:
+        client, gate = cluster.client(), cluster.directory / "gate"
+        job = client.run_python("marks:gated", [str(gate)], path=Path(marks.__file__).parent)
+        (before,) = client.executors()
+
+        def relayed() -> str:
+            leader = cluster.wait_leader()  # a busy machine may elect another one
+            if leader not in cut:
+                network.heal()
+                network.isolate(leader, ["e1"])
+                cut[:] = [leader]
+            return client.executors()[0].relay
+
+        cut: list[str] = []
+        relay = eventually(relayed)
+        assert client.run_command(["true"], count=5).wait(timeout_s=30).state == "Finished"
+        assert f"caller=e1 relay={relay}" in cluster.log(cut[0]), "the leader learns the name in the certificate"
+
+        cluster.kill(relay)
+        eventually(lambda: client.executors()[0].relay not in ("", relay))
+
+        network.heal()
+        eventually(lambda: [(one.connected, one.relay) for one in client.executors()] == [(True, "")])
+        gate.touch()
+        assert job.wait(timeout_s=30).state == "Finished"
+        assert client.executors()[0].incarnation == before.incarnation, "no lease was lost"
+
+
+if __name__ == "__main__":
+    enter_own_network()
+    scenario()

@@ -1,0 +1,36 @@
+"""Schedules while leaders die."""
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from tests.support.cluster import Cluster, eventually
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+
+def test_a_schedule_starts_one_job_per_time_although_leaders_die(new_cluster: Callable[..., Cluster], tmp_path: Path):
+    """The schedule starts a job every second, and each must run exactly once. The leader is killed three times."""
+    cluster = new_cluster()
+    client, ran = cluster.client(), tmp_path / "ran"
+    ran.touch()
+    spec = JobSpec("", (GroupSpec("g", Command(("sh", "-c", f"echo $TIFLOW_JOB_ID >> {ran}"))),))
+    client.schedules.create("tick", spec, "* * * * * *", overlap="allow", keep=100)
+
+    for _ in range(3):
+        seen = len(ran.read_text().splitlines())
+        eventually(lambda seen=seen: len(ran.read_text().splitlines()) >= seen + 2, within_s=30)
+        leader = cluster.wait_leader()
+        cluster.kill(leader)
+        cluster.wait_leader(other_than=leader)
+        cluster.restart(leader)
+    seen = len(ran.read_text().splitlines())
+    eventually(lambda: len(ran.read_text().splitlines()) >= seen + 2, within_s=30)
+    client.schedules.pause("tick")
+
+    runs = client.schedules.get("tick").runs
+    ids = [run.id for run in reversed(runs)]
+    eventually(lambda: all(client.get(id).state == "Finished" for id in ids), within_s=30)
+    assert sorted(ran.read_text().splitlines()) == sorted(ids)
+    times = [datetime.strptime(id, "tick-%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) for id in ids]
+    assert times == [times[0] + timedelta(seconds=number) for number in range(len(times))]
+    assert len(times) >= 8

@@ -1,0 +1,48 @@
+"""Tests with other programs. Their files are named with_*.py, so that only `make integrations_test` collects them."""
+
+import os
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.cluster import eventually
+from tests.support.ports import free_ports
+from tiflow.client.local_cluster import local_cluster
+
+os.environ.pop("SSL_CERT_FILE", None)  # httpx refuses the empty file that tests/conftest.py names
+
+
+@pytest.fixture(scope="session")
+def master_addrs() -> Iterator[str]:
+    with local_cluster() as addresses:
+        yield addresses
+
+
+@pytest.fixture(scope="session")
+def prefect_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    """The environment variables for a Prefect server that all tests share."""
+    home, (port,) = tmp_path_factory.mktemp("prefect"), free_ports(1)
+    settings = {
+        "PREFECT_HOME": str(home),
+        "PREFECT_API_URL": f"http://127.0.0.1:{port}/api",
+        "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
+        "PREFECT_SERVER_UI_ENABLED": "false",
+        "DO_NOT_TRACK": "1",
+    }
+    command = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]
+
+    def is_up() -> bool:
+        if server.poll() is not None:
+            pytest.fail("the server of Prefect has ended")
+        with urllib.request.urlopen(f"{settings['PREFECT_API_URL']}/health", timeout=5):
+            return True
+
+    with subprocess.Popen(command, env=os.environ | settings) as server:
+        try:
+            eventually(is_up, within_s=180, retry=(OSError,))
+            yield settings
+        finally:
+            server.terminate()

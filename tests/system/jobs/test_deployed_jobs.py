@@ -1,0 +1,219 @@
+"""Durable jobs as users deploy, start and inspect them: on the command line, in Python, and through REST."""
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
+from tiflow.client.durable.submission import submit
+from tiflow.spec.model import INLINE_BYTES_MAX, Command, GroupSpec, JobSpec
+
+VERSIONED = """
+import tiflow
+
+@tiflow.task
+def word():
+    return {word!r}
+
+@tiflow.job({options})
+def {name}():
+    tiflow.wait_for_signal("go")
+    return word(), word.submit().result(), {word!r}
+
+if __name__ == "__main__":
+    raise SystemExit("this must not run")
+"""
+SHOP = """
+import tiflow
+
+@tiflow.task
+def charge(amount):
+    print("charging")
+    return amount * 2
+
+@tiflow.task
+def check():
+    print("checking")
+    raise ValueError("no stock")
+
+@tiflow.job
+def mail():
+    tiflow.wait_for_signal("sent", "3d")
+
+@tiflow.job
+def order(*args, **kwargs):
+    charge(2.25)
+    check.submit().exception()
+    answer = tiflow.wait_for_signal("approved")
+    mail.options(id=f"mail-{answer['by']}").submit().result()
+    charge([1])
+    return args, kwargs
+
+@tiflow.job
+def echo(*args, **kwargs):
+    return args, kwargs
+
+@tiflow.job
+def stuck():
+    charge.options(gpu=1)(1)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    patch = "from tiflow.master import overview; overview.LONG_WAIT_MS, overview.JOBS_MAX = -1, 1"
+    with Cluster(masters=1, executors=1, slots=4, patches={"m1": patch}) as cluster:
+        (cluster.directory / "shop.py").write_text(SHOP)
+        cluster.cli("deploy", "shop.py", check=True)
+        yield cluster
+
+
+def wait_until_suspended(job: tiflow.JobHandle, at: str) -> None:
+    eventually(lambda: any(at in reason for reason in job.info().waiting))
+
+
+@pytest.mark.parametrize("name", ["modules", "directory"])
+def test_a_waiting_job_keeps_its_code_and_a_new_one_gets_the_new_code(cluster: Cluster, name: str):
+    client, directory = cluster.client(), cluster.directory / name
+    file, options = directory / "app.py", f"working_dir={str(directory)!r}" * (name == "directory")
+    directory.mkdir()
+
+    def deploy(word: str, *more: str) -> str:
+        file.write_text(VERSIONED.format(word=word, name=name, options=options))
+        return cluster.cli("deploy", str(file), *more, check=True).stdout
+
+    (first,) = json.loads(deploy("old", "--json"))
+    old = client.start(name)
+    wait_until_suspended(old, "signal go")
+    assert f"version {first['version']} (unchanged); on request" in deploy("old")
+    assert re.search(rf"\(replaces {first['version']}\).*1 job still runs an older version", deploy("new"))
+    file.unlink()
+    directory.rmdir()
+    new = client.start(name)
+    for job in (old, new):
+        job.signal("go")
+
+    assert (old.result(), new.result()) == (("old",) * 3, ("new",) * 3)
+    versions = [job.labels["version"] for job in client.list(labels={"function": name})]
+    assert versions == [client.schedules.get(name).version, first["version"]]
+
+
+def test_a_deployment_replaces_the_times_but_not_a_pause(cluster: Cluster):
+    client = cluster.client()
+
+    @tiflow.job
+    def tick(word: str = "tock") -> str:
+        return word
+
+    assert len(client.deploy(tick.options(cron="@daily"), dry_run=True).schedule.times_ms) == 5
+    assert client.deploy(tick.options(cron="* * * * * *", keep=3)).previous == ""
+    assert client.result(eventually(lambda: client.schedules.get("tick").runs)[0].id) == "tock"
+    client.schedules.pause("tick")
+    schedule = client.deploy(tick).schedule
+    assert (schedule.paused, schedule.cron, schedule.keep) == (True, "", 10)
+    assert client.schedules.resume("tick").next_at_ms is None
+    assert client.schedules.update("tick", cron="@daily").next_at_ms
+    assert client.start("tick", large := "x" * 200_000).result() == large
+    edge = "x" * (INLINE_BYTES_MAX - 25)  # its pickle fits into a spec, but not together with the keys of the item
+    assert submit(client, tick.options(), (edge,), {}).result() == edge
+
+
+@pytest.mark.parametrize(
+    ("file", "code", "message"),
+    [
+        ("my-jobs.py", "", "'my-jobs' is not a module name"),
+        ("queue.py", "", "another module named queue"),
+        ("empty.py", "from shop import order", "empty.py: has no jobs"),
+        ("broken.py", "import missing", "broken.py:2: cannot be imported: ModuleNotFoundError"),
+        ("eager.py", "from shop import echo\ntiflow.cluster(); echo.submit()", "move the submission below"),
+        ("daily.py", "@tiflow.job\ndef fine(): ...\n@tiflow.job(cron='@daily')\ndef f(x): ...", "argument: 'x'"),
+    ],
+)
+def test_a_file_with_a_mistake_deploys_nothing(cluster: Cluster, file: str, code: str, message: str):
+    path, before = cluster.directory / file, len(cluster.client().schedules.list())
+    path.write_text(f"import tiflow\n{code}")
+    done = cluster.cli("deploy", file)
+    path.unlink()
+
+    assert (done.returncode, message in done.stderr) == (2, True), done.stderr
+    assert len(cluster.client().schedules.list()) == before
+
+
+def test_schedules_of_job_files_are_left_alone(cluster: Cluster):
+    client, spec = cluster.client(), JobSpec("", (GroupSpec("g", Command(("true",))),))
+    client.schedules.create("backup", spec, "@daily")
+
+    def backup() -> None: ...
+
+    with pytest.raises(tiflow.AlreadyExists, match="is not a deployed job"):
+        client.deploy(tiflow.job(backup))
+    with pytest.raises(tiflow.FailedPrecondition, match="schedule trigger"):
+        client.start("backup")
+    with pytest.raises(tiflow.InvalidArgument, match="cron"):
+        client.schedules.update("backup", cron="")
+
+
+def test_arguments_are_json_or_strings(cluster: Cluster):
+    done = cluster.cli("job", "start", "echo", "--wait", "--", "-1", "a b", '"2"', "x/?y=1", 'k={"a": [null]}', "e=")
+
+    assert json.loads(done.stdout) == [[-1, "a b", "2", "x/?y=1"], {"k": {"a": [None]}, "e": ""}]
+    assert "is not valid JSON" in cluster.cli("job", "start", "echo", "{a: 1}").stderr
+
+
+def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
+    def waited_s() -> float:
+        page = Http.of(cluster)("GET", "/metrics").decode()
+        return sum(map(float, re.findall(r"tiflow_task_wait_seconds_sum\S* (\S+)", page)))
+
+    @tiflow.job
+    def nap() -> None:
+        tiflow.sleep(1)
+
+    client, before_s = cluster.client(), waited_s()
+    client.start(client.deploy(nap).name).result()
+
+    assert waited_s() - before_s < 0.8
+
+
+def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster: Cluster):
+    client, http = cluster.client(), Http.of(cluster)
+    start = {"args": ["book"], "kwargs": {"express": True}}
+    (id,) = {http("POST", "schedules/order/start", start, idempotency_key="one")["id"] for _ in range(2)}
+    job = client.job(id)
+    with ThreadPoolExecutor() as threads:
+        followed = threads.submit(cluster.cli, "job", "logs", id, "-f")
+        wait_until_suspended(job, "signal approved")
+        overview = client.overview()
+        assert (overview.tasks_waiting, overview.problems, job.info().error) == (0, (), "")
+        stuck = client.start("stuck")  # it is younger, and the overview looks at only one job
+        eventually(lambda: any("gpu=1" in one.reason for one in client.overview().problems))
+        stuck.cancel()
+        for _ in range(2):
+            http("POST", f"jobs/{id}/signal", {"name": "later"}, idempotency_key="one")
+        cluster.cli("job", "signal", id, "approved", '{"by": "ada"}', check=True)
+        wait_until_suspended(job, "job mail-ada")
+
+        assert [(one.kind, one.name, one.state, one.preview, one.error) for one in job.steps().steps] == [
+            ("call", "charge", "succeeded", "4.5", ""),
+            ("call", "check", "failed", "", "ValueError: no stock"),
+            ("signal", "approved", "succeeded", '{"by":"ada"}', ""),
+            ("job", "mail", "running", "", ""),
+        ]
+        assert http.all(f"jobs/{id}/steps?page_size=3", "steps", "number") == ["1", "2", "3", "4"]
+        assert cluster.cli("job", "steps", id).stdout.endswith("signals not taken yet: later (1)\n")
+        wait_until_suspended(client.job("mail-ada"), "signal sent")
+        shown = cluster.cli("job", "get", "mail-ada").stdout
+        assert re.search(rf"parent: +{id}\n.*signal +sent +waiting .*times out in", shown, re.DOTALL)
+        client.signal("mail-ada", "sent")
+        assert job.wait().state == "Finished"
+
+    output = "charging\n[check-2/0] checking\ncharging\n"
+    assert followed.result().stdout == cluster.cli("job", "logs", id).stdout == output
+    (line,) = http("GET", f"jobs/{id}/results").splitlines()
+    assert json.loads(line)["value"] == [["book"], {"express": True}]
+    assert [step.state for step in stuck.steps().steps] == ["canceled"]

@@ -1,0 +1,47 @@
+"""Tasks that wait for other jobs occupy no slot and no quota, so that these jobs can run."""
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.cluster import SLOWDOWN, Cluster, eventually
+from tests.support.work.nested import tree
+
+LONG_S = 60 * SLOWDOWN
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(masters=3, executors=1, slots=2) as cluster:
+        yield cluster
+
+
+def test_recursive_calls_finish_with_a_quota_of_one_slot_and_under_a_new_leader(cluster: Cluster):
+    client = cluster.client()
+    client.projects.set("default", slots=1)
+    try:
+        with client.executor() as pool:
+            whole = pool.submit(tree, 2)
+            eventually(lambda: len(client.list(state="running")) > 2)
+            client.transfer_leadership()
+            assert whole.result(LONG_S) == 7
+    finally:
+        client.projects.set("default", slots=0)
+
+
+def test_calls_that_are_queued_behind_a_waiting_call_run_elsewhere(cluster: Cluster):
+    """Short calls come first, so that each worker process gets a large batch."""
+    with cluster.client().executor() as pool:
+        depths = [0] * 200 + [1] * 3
+        assert list(pool.map(tree, depths, timeout=LONG_S)) == [1] * 200 + [3] * 3
+
+
+def test_commands_can_wait_for_jobs_like_calls(cluster: Cluster):
+    script = (
+        "import os, tiflow; print(tiflow.Client(os.environ['TIFLOW_MASTER_ADDRS']).run_command(['true']).wait(%s))"
+    )
+    client = cluster.client()
+    for how in ("", "timeout_s=60"):
+        job = client.run_command([sys.executable, "-c", script % how], count=2)
+        assert job.wait(timeout_s=LONG_S).succeeded == 2

@@ -1,0 +1,119 @@
+"""`tiflow doctor`, and the commands that show and drain executors."""
+
+import json
+import tarfile
+from pathlib import Path
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.ports import free_ports
+from tiflow.cli.main import main
+
+
+def found(diagnosis: tiflow.Diagnosis, check: str) -> set[tuple[str, str]]:
+    """Return the status of a check for each master and executor, or for another kind."""
+    findings = (one for one in diagnosis.findings if one.check == check)
+    return {(name, one.status) for one in findings for name in one.names or [one.kind]}
+
+
+def unpack(path: Path) -> dict[str, str]:
+    with tarfile.open(path) as archive:
+        return {one.name.partition("/")[2]: archive.extractfile(one).read().decode() for one in archive}
+
+
+def test_a_cluster_is_diagnosed_until_its_last_master_is_gone(new_cluster, tmp_path: Path):
+    cluster: Cluster = new_cluster(
+        executors=2,
+        tls=True,
+        master_config={"results": {"store": "s3://key:planted/store@bucket/results?signature=planted-query"}},
+        executor_config={"env": {"OF_EXECUTOR": "planted-in-settings"}},
+    )
+    client, bundle = cluster.client(), tmp_path / "report.tar.gz"
+    token = client.tokens.create("ann", "viewer")
+    client.secrets.put("default/key", "planted-secret")
+    leak = ["sh", "-c", "echo $OF_JOB $OF_EXECUTOR >&2; exit 3", "planted-argument"]
+    job = client.run_command(
+        leak,
+        env={"OF_JOB": "planted-env"},
+        retry=tiflow.RetryPolicy(attempts=1),
+        id="leaks",
+        labels={"db_password": "planted-label"},
+    )
+    assert "planted-env" in eventually(lambda: (info := job.info()).ended and info.error)
+    everything = {(name, "ok") for name in ("m1", "m2", "m3", "e1", "e2")}
+
+    def diagnose(client: tiflow.Client, answered: set[tuple[str, str]]) -> tiflow.Diagnosis:
+        """Repeat it if a process was too slow, on a busy machine."""
+        return eventually(
+            lambda: found(one := client.diagnose(bundle=str(bundle)), "open-files") == answered and one, 30
+        )
+
+    eventually(lambda: cluster.cli("doctor").returncode == 0, 30)
+    diagnosis = eventually(lambda: (one := diagnose(client, everything)).healthy and not one.missing and one, 30)
+    files = unpack(bundle)
+    assert {name for name, _ in found(diagnosis, "certificate")} == {"m1", "m2", "m3", "e1", "e2", "client"}
+    assert found(diagnosis, "quorum") == {("cluster", "ok")}
+    assert bundle.stat().st_mode & 0o777 == 0o600
+    assert (files["missing.txt"], json.loads(files["jobs.json"])[0]["id"]) == ("", "leaks")
+    assert "master_started" in files["masters/m3/log.txt"]
+    assert "OF_EXECUTOR" in files["executors/e2/settings.json"]
+    assert [name for name, text in files.items() if "planted" in text or cluster.admin_token() in text] == []
+
+    with tiflow.Client(cluster.master_addrs, token=token, ca_path=cluster.tls.ca_path) as viewer:
+        diagnosis = diagnose(viewer, everything)
+        assert "masters/m1: needs the role admin" in diagnosis.missing
+        assert token[-20:] not in "".join(unpack(bundle).values())
+    with tiflow.Client(cluster.master_addrs, token=token[:-4] + "zzzz", ca_path=cluster.tls.ca_path) as stranger:
+        assert {status for _, status in found(stranger.diagnose(), "credentials")} == {"fail"}
+
+    for name in ("m1", "m2", "e2"):
+        cluster.kill_host(name)
+    diagnosis = diagnose(client, {("e1", "ok"), ("m3", "ok")})
+    assert found(diagnosis, "quorum") == {("cluster", "fail")}
+    assert sorted(status for _, status in found(diagnosis, "peers")) == ["fail", "fail"]
+    assert "executor_started" in client.executor_log("e1")
+
+    cluster.kill_host("e1")
+    cluster.kill("m3")
+    done = cluster.cli("doctor", "--data-dir", str(tmp_path / "new"))
+    assert done.returncode == 1
+    assert (
+        f"ms in the directory {tmp_path}" in cluster.cli("doctor", "--data-dir", str(tmp_path), "-o", "wide").stdout
+    )
+    assert done.stdout.splitlines()[1].split()[:2] == ["FAIL", "connection"]
+    assert list(tmp_path.iterdir()) == [bundle]
+
+
+def test_invalid_settings_of_the_client_are_a_finding(tmp_path: Path, capsys):
+    address, bundle = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "report.tar.gz"
+    assert main(["doctor", "--master-addrs", address, "--ca-path", "no.pem", "--bundle", str(bundle)]) == 1
+    assert "ca-path = no.pem: cannot be read" in capsys.readouterr().out
+    assert "no.pem" in unpack(bundle)["findings.json"]
+
+
+def test_executors_are_shown_selected_and_drained(new_cluster):
+    cluster: Cluster = new_cluster(masters=1, executors=2, executor_config={"labels": {"zone": "eu"}})
+    client = cluster.client()
+    job = client.run_command(["sleep", "600"], id="long")
+    name = eventually(lambda: job.tasks()[0].executor)
+    other = "e1" if name == "e2" else "e2"
+
+    def run(*args: str) -> str:
+        return cluster.cli("executor", *args, check=True).stdout
+
+    assert run("tasks", name).splitlines()[1].split()[:3] == ["long", "main/0", "1"]
+    assert "executor_started" in run("log", name)
+    got = cluster.cli("executor", "get", name, "e9", other, "--json")
+    assert (got.returncode, [one["running"] for one in json.loads(got.stdout)]) == (3, [1, 0])
+
+    assert run("drain", "--label", "zone=eu", "--dry-run").count("would be drained") == 2
+    for wrong, code in ((["-l", "zone=us"], 3), (["-l", ""], 2), ([], 2), ([name, "-l", "zone=eu"], 2)):
+        assert cluster.cli("executor", "drain", *wrong).returncode == code
+    assert not any(one.drain for one in client.executors())
+    run("drain", other)
+    assert run("list", "--state", "drained,gone", "-l", "zone=eu", "-q") == f"{other}\n"
+    drained = json.loads(run("drain", name, other, "--deadline", "0s", "--wait", "--json"))
+    assert [one["state"] for one in drained] == ["drained", "drained"]
+    assert run("undrain", "-l", "zone=eu", "-q") == "e1\ne2\n"
+    assert len(client.executors(state="alive")) == 2
+    job.cancel()

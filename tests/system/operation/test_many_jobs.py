@@ -1,0 +1,202 @@
+"""No request blocks the event loop of a master whose state is full of jobs. `pytest -s` shows the times."""
+
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from hashlib import sha256
+from itertools import islice
+from typing import Any
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from tests.support.cluster import SLOWDOWN, eventually
+from tests.support.many_jobs import COPIES, ROWS
+from tests.system.security import probe
+from tiflow.rpc import api
+from tiflow.spec.blobs import Part
+from tiflow.spec.items import items_encode
+from tiflow.spec.job_filter import JobFilter
+from tiflow.spec.model import Blob, Command, Framework, GroupSpec, JobSpec, Python, Selector
+
+STEP_S_MAX = 0.025 * SLOWDOWN  #: CPU time: 10 ms with a margin; one pass over all jobs takes 250 ms
+PATCH = """
+from tests.support import many_jobs; many_jobs.install()
+from tests.system.security import probe; probe.install("step", 0.001)
+"""
+#: these need other masters or a running job master, and read no job but its own
+NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWorkers", "StopWorkers"}
+NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
+NOT_SENT |= {"PostToMember"}
+NOT_SENT |= {"FindOutputs"}  # it needs a placement
+NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
+NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
+NOT_SENT |= {"RefusePlacement"}  # only executors send it
+NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
+
+Ask = Callable[[api.Request[Any]], Any]
+
+
+def test_each_request_takes_short_steps(new_cluster):
+    config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
+    cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
+    client = cluster.client(timeout_s=120)
+    client.run_command(["false"], id="failed", retries_max=0).wait()
+    client.run_command(["true"], id="ended").wait()
+    client.submit(JobSpec("large", (replace(NOWHERE, count=ROWS + 1),))).cancel()
+    for id in ("waiting", "fill"):
+        client.submit(JobSpec(id, (NOWHERE,)))
+    steps_s: dict[str, dict[int, float]] = defaultdict(dict)  # by name and round
+
+    def measured(name: str, work: Callable[[], Any]) -> Any:
+        probe.take(cluster.directory / "step")
+        reply = work()
+        client.get("failed")  # the probe records a step in the next one
+        steps_s[name][round] = max(steps_s[name].get(round, 0), probe.take(cluster.directory / "step"))
+        return reply
+
+    def ask(request: api.Request[Any]) -> Any:
+        if request.streams:
+            replies = islice(client._masters.stream(lambda: request), 1 if type(request) is api.WatchEvents else 30)
+            return measured(type(request).__name__, lambda: list(replies))
+        return measured(type(request).__name__, lambda: client._masters.call(request))
+
+    def metrics() -> str:
+        return cluster.get("m1")
+
+    for round in range(3):  # noqa: B007  `measured` uses it
+        assert f'tiflow_jobs{{state="Created"}} {COPIES + 2}.0' in measured("metrics", metrics)
+        for requests in (
+            read,
+            change_jobs,
+            use_pool,
+            use_long_running_job,
+            use_schedule,
+            use_durable,
+            use_blobs,
+            manage,
+        ):
+            requests(ask)
+        measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
+        best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
+        if max(best_s.values()) <= STEP_S_MAX:  # on a busy machine, even CPU times have outliers
+            break
+
+    for name in sorted(best_s, key=best_s.get):
+        print(f"{name:20} {best_s[name] * 1_000:5.1f} ms")
+    assert api.METHODS.keys() - steps_s.keys() == NOT_SENT
+    assert {name: step_s for name, step_s in best_s.items() if step_s > STEP_S_MAX} == {}
+
+
+def token() -> tuple[str, int]:
+    return uuid4().hex, int(time.time() * 1_000)
+
+
+def read(ask: Ask) -> None:
+    def ids(**fields: Any) -> list[str]:
+        return [job.id for job in ask(api.ListJobs(**fields)).jobs]
+
+    assert ids(limit=1_000, state="created") == [f"waiting-{COPIES - back}" for back in range(1, 1_001)]
+    assert ids(before_uid=ask(api.GetJob("fill")).uid) == ["waiting", "large", "ended", "failed"]
+    assert ids(state="failed") == ["failed"]
+    assert ids(filter=JobFilter(q="rare")) == []
+    assert ask(api.ClusterStatus()).jobs["Created"] == COPIES + 2
+    for id in ("large", f"waiting-{COPIES - 1}"):
+        for kind in (api.GetJob, api.ExplainJob, api.JobEvents, api.GetJobStory, api.GetGrid):
+            ask(kind(id))
+        ask(api.ListTasks(id, limit=1_000))
+        ask(api.ListTasks(id, states=("failed",)))
+        for request in (api.GetErrors(id), api.GetTimeline(id), api.GetAttempts(id, "main", 0)):
+            ask(request)
+    ask(api.GetOverview())
+    ask(api.GetStatus())
+    ask(api.WatchEvents(tail=100))
+    ask(api.ListExecutorTasks(ask(api.ListExecutors())[0].name))
+    assert ask(api.ReadExecutor(ask(api.ListExecutors())[0].uid, "OwnLog"))
+    assert ask(api.WatchJob("large"))[-1].rows
+
+
+def change_jobs(ask: Ask) -> None:
+    ask(api.CheckJob(JobSpec("new", (NOWHERE,))))
+    ask(api.SubmitJob(JobSpec("new", (NOWHERE,)), *token()))
+    for kind in (api.PauseJob, api.ResumeJob, api.CancelJob, api.DeleteJob):
+        ask(kind("new"))
+    for request in (api.CloneJob("waiting", "new", *token()), api.CancelJob("new"), api.DeleteJob("new")):
+        ask(request)
+    ask(api.RerunLost("large", ask(api.RetryJob("large", token()[0])).uid, 0, 0, others_from=0))
+    ask(api.CancelJob("large"))
+
+
+def use_durable(ask: Ask) -> None:
+    items = items_encode([{}])
+    master = replace(NOWHERE, name="master", work=Python("a:b", durable=True), items=items)
+    ask(api.CreateSchedule("deployed", JobSpec("", (master,), open=True), "", "UTC", "skip", "skip", 1, token()[0]))
+    ask(api.StartJob("deployed", "durable", items, *token()))
+    ask(api.SendSignal("durable", "go", b"\xc0", token()[0]))
+    assert ask(api.ListSteps("durable")).signals == {"go": 1}
+    for request in (api.CancelJob("durable"), api.DeleteJob("durable"), api.DeleteSchedule("deployed")):
+        ask(request)
+
+
+def use_pool(ask: Ask) -> None:
+    uid = ask(api.SubmitJob(JobSpec("pool", (), open=True, client_ttl_ms=60_000), *token())).uid
+    ask(api.AddGroup(uid, 1, NOWHERE))
+    ask(api.RenewClient(uid))
+    ask(api.CancelTasks(uid, "main", 0, 1))
+    ask(api.CloseGroups(uid))
+    ask(api.DeleteJob("pool"))
+
+
+def use_long_running_job(ask: Ask) -> None:
+    master = replace(NOWHERE, name="master", work=Framework("fake", "", b"\x80"))
+    spec, holder = JobSpec("long", (master,), open=True), api.Holder("long", attempt=1)
+    ask(api.SubmitJob(spec, *token()))
+    ask(api.PutCheckpoint(holder, "key", b"value"))
+    for kind in (api.GetCheckpoint, api.ListCheckpoints, api.DeleteCheckpoint):
+        ask(kind(holder, "key"))
+    ask(api.UpdateJob(replace(spec, groups=(replace(master, grace_ms=7),))))
+    ask(api.RestartJob("long", token()[0]))
+    ask(api.CancelJob("long"))
+    ask(api.ContinueJob(replace(spec, id="next"), "long", *token()))
+    for request in (api.CancelJob("next"), api.DeleteJob("next"), api.DeleteJob("long")):
+        ask(request)
+
+
+def use_schedule(ask: Ask) -> None:
+    ask(api.CreateSchedule("s", JobSpec("", (NOWHERE,)), "0 0 29 2 *", "UTC", "skip", "skip", 1, token()[0]))
+    run = ask(api.TriggerSchedule("s", *token())).id
+    ask(api.ListSchedules())
+    ask(api.UpdateSchedule("s", token()[0], keep=2))
+    for kind in (api.GetSchedule, api.PauseSchedule, api.ResumeSchedule, api.DeleteSchedule):
+        ask(kind("s"))
+    ask(api.CancelJob(run))
+    ask(api.DeleteJob(run))
+
+
+def use_blobs(ask: Ask) -> None:
+    data = token()[0].encode()
+    blob = Blob(sha256(data).hexdigest(), len(data))
+    keep = api.KeepBlobs(token()[0], "default", (blob,))
+    holder = eventually(lambda: ask(keep).target).holder
+    ask(api.WriteBlobs(holder, "default", (Part(blob, 0, data),)))
+    eventually(lambda: ask(keep).is_safe)
+    ask(api.FindBlobs("default", (blob,)))
+    ask(api.ReadBlobs(holder, "default", (blob,)))
+    ask(api.RenewLeases(end=(keep.lease,)))
+
+
+def manage(ask: Ask) -> None:
+    for kind in (api.ListProjects, api.ListExecutors, api.GetResultStore, api.RaftStatus, api.FinalizeUpgrade):
+        ask(kind())
+    for request in (api.SetProject("p"), api.DeleteProject("p"), api.DrainExecutor("e1"), api.UndrainExecutor("e1")):
+        ask(request)
+    for request in (api.HoldCluster(1_000), api.MoveMetadata("masters"), api.BackupCluster(), api.RaftSnapshot()):
+        ask(request)
+    for request in (api.CreateToken(id := uuid4().hex[:12], bytes(32), "t", "viewer"), api.RevokeToken(id)):
+        ask(request)
+    for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
+        ask(request)
+    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.RequireAuth):
+        ask(kind())
+    for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
+        ask(request)

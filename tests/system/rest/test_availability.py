@@ -1,0 +1,61 @@
+"""The REST API for callers without a token, and while masters are dead."""
+
+import ssl
+
+import pytest
+
+from tests.api.test_rest import BODIES, EACH
+from tests.support.cluster import eventually
+from tests.support.rest import WAITS, Http
+from tiflow.rpc import certificates
+from tiflow.rpc.tls import Tls
+from tiflow.security.principal import UNVERIFIED, Principal
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_old_callers_work_until_a_proof_is_required(new_cluster, tls: bool):
+    cluster = new_cluster(masters=1, executors=0, tls=tls, master_config={"security": {"accept-old-callers": True}})
+    old = prometheus = Http(address := cluster.http_addresses["m1"])
+    if tls:
+        certificate = Tls(*certificates.issue(cluster.certificates, Principal(UNVERIFIED, "old"), [], days=1))
+        old = Http(address, certificate.context(server_side=False))
+        prometheus = Http(address, ssl.create_default_context(cafile=certificate.ca_path))
+        assert prometheus.send("GET", "jobs")[0] == 401
+
+    assert old("GET", "whoami").items() >= {"name": "old" if tls else "127.0.0.1", "role": "admin"}.items()
+    prometheus("GET", "/metrics")
+    cluster.client().require_auth()
+    assert [old.send("GET", "whoami")[0], prometheus.send("GET", "/metrics")[0]] == [401, 401]
+
+
+def test_every_route_answers_while_masters_are_dead(new_cluster):
+    cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
+    leader = cluster.wait_leader()
+    follower, asked = sorted(set(cluster.masters) - {leader})
+    http = Http.of(cluster, asked)
+
+    def statuses() -> dict[tuple[str, str], int]:
+        return {one: http.send(*one, BODIES.get(one[1]) if one[0] == "POST" else None)[0] for one in EACH}
+
+    for id in ("active", "archived"):
+        http("POST", "jobs", WAITS | {"id": id})
+    http("POST", "jobs/archived/cancel")
+    eventually(lambda: http("GET", "cluster")["archived"])
+    eventually(lambda: "no executor" in str(http("GET", "jobs?consistency=available")["jobs"][1]["waiting"]))
+    healthy = statuses()
+    assert set(healthy.values()) == {200, 400, 404, 501}
+    cluster.kill(follower)
+    eventually(lambda: statuses() == healthy)
+    cluster.restart(follower)
+    cluster.kill(leader)
+    eventually(lambda: statuses() == healthy, within_s=20)
+    cluster.kill(follower)
+    answered = {one[1] for one, status in statuses().items() if status not in (503, 504) and healthy[one] < 400}
+    assert answered == {"masters", "raft", "raft/snapshot", "whoami", "audit"}
+    assert "no quorum" in http("GET", "raft")["trouble"]
+    eventually(lambda: "consistency=stale" in http.send("GET", "jobs")[1]["message"])
+    assert http.all("jobs?consistency=stale", "jobs", "id") == ["archived", "active"]
+    assert http("GET", "jobs/active?consistency=stale")["waiting"] is None
+    for path in ("jobs/archived/tasks", "jobs/archived/events", "executors", "schedules", "projects", "cluster"):
+        http("GET", f"{path}?consistency=stale")
+        http("GET", f"{path}?consistency=available")

@@ -1,0 +1,131 @@
+"""Logs, results and backups over HTTP, and the limits of what a master relays."""
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection, HTTPResponse
+
+import grpc
+import pytest
+
+from bench.web.relay import growth_mb
+from tests.support.cluster import Cluster, eventually
+from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.master.storage import backup_file
+from tiflow.rpc import api
+from tiflow.rpc.executor_reads import REPLIES, call_executor
+
+SSE = {"accept": "text/event-stream"}
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    patches = {"m1": "from tiflow.master import read_relay; read_relay.STREAMS_MAX = 2"}
+    with Cluster(masters=1, executors=1, patches=patches, master_config={"metadata": {"retention": "1s"}}) as one:
+        yield one
+
+
+def begin(cluster: Cluster, path: str, **headers: str) -> HTTPResponse:
+    connection = HTTPConnection(cluster.http_addresses["m1"])
+    connection.request(
+        "GET", f"/api/v1/{path}", headers={"connection": "close", **dict(cluster.metadata()), **headers}
+    )
+    return connection.getresponse()
+
+
+def get(cluster: Cluster, path: str, status: int = 200, **headers: str) -> bytes:
+    with begin(cluster, path, **headers) as response:
+        body = response.read()
+    assert response.status == status, body
+    return body
+
+
+def test_logs_are_followed_resumed_and_read_in_ranges(cluster, tmp_path):
+    os.mkfifo(gate := tmp_path / "gate")
+    job = cluster.client().run_command(["sh", "-c", rf"printf 'one \303'; cat {gate}; echo error >&2"])
+    path = f"jobs/{job.id}/logs"
+    with begin(cluster, f"{path}?follow=true", **SSE) as events, begin(cluster, f"{path}?follow=true") as text:
+        assert next(line for line in events if line.startswith(b"id")) == b"id: 1-4-\n"
+        assert text.read(5) == b"one \xc3"
+        assert b"already relays 2" in get(cluster, path, 503)
+        events.close()
+        eventually(lambda: get(cluster, path))
+        gate.write_bytes(b"\xa4 two")
+        assert text.read() in (b"\xa4 twoerror\n", b"error\n\xa4 two")
+
+    assert get(cluster, f"{path}?stream=stdout", **SSE, **{"last-event-id": "1-4-"}).decode() == (
+        'id: 1-10-\ndata: {"stream":"stdout","attempt":1,"data":"ä two"}\n\nevent: end\ndata: {}\n\n'
+    )
+    assert get(cluster, f"{path}?stream=stderr&tail_bytes=3") == b"or\n"
+    for wanted, part in (("1-2", b"ne"), ("7-", b"two"), ("-2", b"wo"), ("9-99", b"o")):
+        assert get(cluster, f"{path}?stream=stdout", 206, range=f"bytes={wanted}") == part
+    get(cluster, f"{path}?stream=stdout", 416, range="bytes=10-")
+    assert b"the group has 1 tasks" in get(cluster, f"{path}?task=1", 404)
+    assert b"only 1 attempts" in get(cluster, f"{path}?attempt=2", 404)
+
+
+def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
+    job = cluster.client().run_command(["head", "-c", "30M", "/dev/zero"])
+    job.wait()
+
+    def download() -> int:
+        with begin(cluster, f"jobs/{job.id}/logs") as paused:
+            assert len(get(cluster, f"jobs/{job.id}/logs")) == 30 << 20
+            return len(paused.read())
+
+    assert growth_mb(cluster.pid("m1"), download, 30 << 20) < 16
+
+
+def test_a_client_that_reaches_the_executor_reads_directly(cluster, monkeypatch):
+    monkeypatch.setattr("tiflow.rpc.executor_routes.PROBE_WAIT_S", 30)
+    monkeypatch.delattr(api, "ReadExecutor")
+    assert [result.value for result in cluster.client().run_python("builtins:bytes", [999]).results()] == [bytes(999)]
+
+
+def test_only_reads_are_relayed_and_only_to_the_registered_executor(cluster):
+    client = cluster.client()
+    (executor,) = client.executors()
+    with pytest.raises(InvalidArgument, match="is not relayed"):
+        next(client._masters.stream(lambda: api.ReadExecutor(executor.uid, "ReadItems")))
+    with pytest.raises(Unavailable, match="is gone"):
+        next(cluster.client(timeout_s=0.1)._masters.stream(lambda: api.ReadExecutor(executor.address, "OwnLog")))
+    with closing(grpc.insecure_channel(executor.address)) as channel:
+        for method in REPLIES:
+            with pytest.raises(grpc.RpcError, match="leads to another executor"):
+                next(call_executor(channel, "other", method, b""))
+
+
+def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
+    cluster.add_executor("leaves", labels={"leaves": "yes"})
+    items = ["print('hi')", "'x' * 999", "(1, 2)", "b'x'", "'x' * 2**21", "[0] * 60000", "1 / 0"]
+    client = cluster.client()
+    client.run_python("builtins:eval", items, id="values", selectors=["leaves"], retries_max=0)
+
+    def lines(query: str = "") -> list[dict]:
+        return [json.loads(line) for line in get(cluster, f"jobs/values/results?{query}").splitlines()]
+
+    found = lines("follow=true")
+    by_index = sorted(found, key=lambda line: line["index"])
+    assert [(line["type"], line["value"]) for line in by_index[:6]] == [
+        *(("json", None), ("json", "x" * 999), ("pickle", [1, 2])),
+        *(("bytes", None), ("large", None), ("large", None)),
+    ]
+    assert "ZeroDivisionError" in by_index[6]["error"]
+
+    def is_archived() -> bool:
+        (tmp_path / "backup").write_bytes(get(cluster, "cluster/backup"))
+        with closing(backup_file.Reader(tmp_path / "backup")) as backup:
+            return "values" not in backup.machine.state.jobs
+
+    eventually(is_archived, every_s=0.3)
+    assert backup_file.verify(tmp_path / "backup", tmp_path / "scratch")[1] >= 1
+    assert (lines(), lines(f"from_row={found[6]['row']}")) == (found, found[6:])
+    assert get(cluster, "jobs/values/logs") == b"hi\n"
+    assert b"executor_started" in get(cluster, "executors/leaves/log")
+
+    cluster.kill("leaves", signal.SIGTERM)
+    assert b"executor leaves, which is gone" in eventually(lambda: get(cluster, "jobs/values/logs", 410))
+    get(cluster, "executors/leaves/log", 410)
+    assert [line["index"] for line in lines() if line["type"] == "lost"] == [1, 5]

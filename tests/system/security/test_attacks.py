@@ -1,0 +1,290 @@
+"""Expensive requests, floods of connections and a lack of open files. All share one cluster; see `target`."""
+
+import os
+import resource
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+from uuid import uuid4
+
+import pytest
+from msgspec import Raw
+
+from tests.support.cluster import eventually
+from tests.system.security.probe import HARD_FILES
+from tests.system.security.target import TIMEOUT_S, Target
+from tiflow.raft import raft_pb2
+from tiflow.rpc import api, guest
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.tls import open_channel
+from tiflow.spec.items import items_encode
+from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
+
+SESSION = "/tiflow.v1.Sessions/Session"
+RAFT = "/tiflow.raft.v1.Raft"
+TRUE = Command(("true",))
+NOWHERE = (Selector("nowhere", "exists"),)
+TOO_MANY = "must have at most 50000 keys and values"
+
+
+def array(value: Any, count: int) -> Any:
+    return Raw(b"\xdd" + count.to_bytes(4, "big") + api.encode(value) * count)
+
+
+def group(work: Any = TRUE, name: str = "g", **fields: Any) -> GroupSpec:
+    return GroupSpec(name, work, **{"selectors": NOWHERE} | fields)
+
+
+def submit(groups: Any, id: str = "") -> api.SubmitJob:
+    return api.SubmitJob(JobSpec(id or uuid4().hex, groups), uuid4().hex, int(time.time() * 1_000))
+
+
+def regexes(pattern: str, count: int) -> list[Selector]:
+    return [Selector("k", "regex", (uuid4().hex[:4] + pattern,)) for _ in range(count)]
+
+
+REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
+    "groups": (lambda: submit(array(GroupSpec("g", TRUE), 50_000)), TOO_MANY),
+    "fewer groups": (lambda: submit(array(GroupSpec("g", TRUE), 4_500)), "0 to 100 entries"),
+    "selectors": (lambda: submit([group(selectors=array(Selector("k"), 300_000))]), TOO_MANY),
+    "arguments": (lambda: submit([group(Command(array("a", 49_000)))]), "accepted"),
+    "all selectors": (lambda: submit([group(name=f"g{n}", selectors=NOWHERE * 32) for n in range(100)]), "accepted"),
+    "items": (lambda: submit([group(items=items_encode([[]] * 256) * 4_000, count=1_024_000)]), "accepted"),
+    "one item": (lambda: submit([group(items=items_encode([array([], 2_000_000)]))]), TOO_MANY),
+    "nesting": (lambda: submit([group(items=[b"\x91" * 2_000_000])]), "is not a msgpack array"),
+    "function": (lambda: submit([group(Python("a." * 1_000_000))]), "must be MODULE:FUNCTION"),
+    "id": (lambda: submit([group()], "\0" * 2_000_000), "NUL character"),
+    "regexes": (
+        lambda: submit([group(name=f"g{n}", selectors=regexes("a{250}", 32)) for n in range(100)]),
+        "16 diff",
+    ),
+    "allowed regexes": (lambda: submit([group(selectors=regexes("a{0,140}", 16))]), "accepted"),
+    "repetitions": (lambda: submit([group(selectors=regexes("a{0,1000}" * 28, 1))]), "300 instructions"),
+    "classes": (lambda: submit([group(selectors=regexes("(?i)" + r"\PL{0}" * 40, 16))]), "Unicode classes"),
+    "drop": (lambda: api.AddGroup(1, 1, group(), array("a", 40_000)), "length <= 1000"),
+    "ranges": (lambda: api.RetryJob("j", "t", tasks=array((0, 1), 700_000)), TOO_MANY),
+    "config": (
+        lambda: api.UpdateJob(submit([group(Framework("t", config=api.encode({"k": array([], 2_000_000)})))]).spec),
+        TOO_MANY,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_an_expensive_request_does_not_stall_a_master(target: Target, name: str):
+    request, answer = REQUESTS[name]
+    target.check_steps(lambda: target.ask(request(), to=target.follower), answer)
+
+
+def test_every_method_counts_values_before_it_decodes_them(target: Target):
+    data = api.encode({"spec": array([], 60_000)})
+    for kind in api.METHODS.values():
+        assert ("must have at most 32768 bytes" if kind.streams else TOO_MANY) in target.send(api.path(kind), data)
+
+
+def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target):
+    items = items_encode([array([], 10_000)] * 50)
+    job = submit([group(Python("a:b"), items=items, count=50)], "large")
+    rare = api.CreateSchedule("rare", submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", 1, "t")
+    for request in job, rare, submit([group(count=1_000_000)], "many"):
+        assert target.ask(request) == "accepted"
+
+    def retry() -> str:
+        target.ask(api.CancelJob("many"))
+        return target.ask(api.RetryJob("many", uuid4().hex, tasks=((0, 1_000_000),) * 1_000))
+
+    target.check_steps(lambda: target.ask(api.ListTasks("large")), "accepted")
+    target.check_steps(lambda: target.ask(api.GetSchedule("rare", times=100)), "accepted")
+    target.check_steps(retry, "accepted")
+
+
+def executor_message(**body: Any) -> bytes:
+    return pb.ExecutorMessage(**body).SerializeToString()
+
+
+def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Target):
+    labels = executor_message(hello=pb.Hello(labels={str(n): "" for n in range(100_000)}))
+    held = executor_message(hello=pb.Hello(held=range(500_000)))
+    # protobuf merges messages that follow each other
+    events = executor_message(events=pb.Events(events=[pb.TaskEvent()] * 1_000)) * 1_000
+    batch = raft_pb2.Batch(messages=[raft_pb2.Message()]).SerializeToString() * 2_000_000
+    results = executor_message(events={"events": [{"stop": 1, "results": api.encode(array([0, ""], 700_000))}]})
+    kept = executor_message(kept=pb.Kept(job_uids=range(500_000)))
+
+    def session() -> str:
+        name = uuid4().hex
+        hello = pb.Hello(uid=name, boot_id=name, name=name, address="127.0.0.1:1", slots=1, draining=True)
+        return target.send(
+            SESSION, executor_message(hello=hello), events, results, kept, executor_message(goodbye={})
+        )
+
+    target.check_steps(lambda: target.send(SESSION, labels), "at most 5000 fields")
+    target.check_steps(lambda: target.send(SESSION, held), "held: must have")
+    target.check_steps(lambda: target.send(SESSION, kept), "kept: must have")
+    target.check_steps(session, "accepted")
+    target.check_steps(lambda: target.send(f"{RAFT}/Stream", batch), "must be a Hello")
+    eventually(lambda: "executor_message_ignored" in target.cluster.log(target.leader))
+
+
+def test_a_flood_of_refused_callers_affects_no_other_caller(target: Target):
+    for _ in range(300):
+        hello = raft_pb2.Hello(protocol=1, name=uuid4().hex + "A" * 60_000)
+        assert target.send(f"{RAFT}/Stream", raft_pb2.Batch(hello=hello).SerializeToString()) != "accepted"
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+    return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
+
+
+@pytest.mark.parametrize(
+    ("server", "host", "makes_calls"), [("leader", "127.0.0.3", True), ("e1", "127.0.0.4", False)]
+)
+def test_a_host_that_floods_a_port_without_credentials_is_blocked(
+    target: Target, tmp_path, server, host, makes_calls
+):
+    cluster, pem = target.cluster, tmp_path / "guest.pem"
+    with cluster.client() as client:
+        address = client.executors()[0].address if server == "e1" else cluster.addresses[target.leader]
+    pem.write_bytes(guest.CERTIFICATE + guest.key())
+    context = ssl.create_default_context(cafile=cluster.tls.ca_path)
+    context.check_hostname = False
+    context.load_cert_chain(pem)
+    context.set_alpn_protocols(["h2"])
+    fields = {":method": "POST", ":scheme": "https", ":path": api.path(api.GetCaller), ":authority": "a"}
+    fields |= {"content-type": "application/grpc", "te": "trailers"}
+    headers = "".join(f"\0{chr(len(key))}{key}{chr(len(value))}{value}" for key, value in fields.items()).encode()
+    flood = b"".join(frame(1, 4, n, headers) if makes_calls else frame(99, 0, 0, headers) for n in range(1, 2_000, 2))
+
+    def is_blocked() -> bool:
+        with socket.socket() as plain:
+            plain.bind((host, 0))
+            plain.settimeout(0.3)
+            if plain.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))):
+                return True
+            plain.settimeout(TIMEOUT_S)
+            with suppress(ConnectionError, ssl.SSLError):
+                connection = context.wrap_socket(plain)
+                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0) + frame(4, 1, 0) + flood)
+                with connection:
+                    for _ in range(0 if makes_calls else 200):  # only a host that keeps sending is a flood
+                        connection.sendall(flood * 20)
+                        connection.settimeout(0.05)
+                        with suppress(TimeoutError):
+                            connection.recv(1 << 16)
+                        connection.settimeout(TIMEOUT_S)
+                    if makes_calls:
+                        read_to_end(connection)
+        return False
+
+    eventually(is_blocked)
+
+
+def https(target: Target) -> ssl.SSLSocket:
+    plain = target.connect(int(target.cluster.http_addresses[target.leader].rpartition(":")[2]))
+    return target.cluster.tls.context(server_side=False).wrap_socket(plain, server_hostname="127.0.0.1")
+
+
+def read_to_end(connection: socket.socket) -> str:
+    data = b""
+    with connection, suppress(ConnectionError, ssl.SSLError):
+        while more := connection.recv(1 << 16):
+            data += more
+    return data.decode(errors="replace")
+
+
+def test_tiny_chunks_and_many_headers_do_not_stall_a_master(target: Target):
+    def send(data: bytes) -> str:
+        connection = https(target)
+        with suppress(ConnectionError, ssl.SSLError):
+            connection.sendall(data)
+        return f"{read_to_end(connection).count('200 OK')} answers"
+
+    get, close = b"GET /healthz HTTP/1.1\r\nhost: a\r\n", b"connection: close\r\n\r\n"
+    chunks = b"transfer-encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 40_000 + b"0\r\n\r\n"
+    target.check_steps(lambda: send(get + chunks + get + close), "2 answers")
+    target.check_steps(lambda: send(get + b"a:\r\n" * 10_000 + close), "0 answers")
+
+
+def open_files(pid: int) -> set[str]:
+    found = set()
+    for name in os.listdir(f"/proc/{pid}/fd"):
+        with suppress(FileNotFoundError):
+            found.add(os.readlink(f"/proc/{pid}/fd/{name}"))
+    return found
+
+
+def listening_ports(pid: int) -> set[int]:
+    files, ports = open_files(pid), set()
+    for table in "tcp", "tcp6":
+        with suppress(FileNotFoundError), open(f"/proc/{pid}/net/{table}") as lines:
+            rows = [row for row in map(str.split, lines) if row[3] == "0A" and f"socket:[{row[9]}]" in files]
+            ports |= {int(row[1].rpartition(":")[2], 16) for row in rows}
+    return ports
+
+
+@pytest.fixture
+def many_files():
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.usefixtures("many_files")
+def test_idle_connections_on_all_ports_are_limited_and_closed(target: Target):
+    cluster, pid = target.cluster, target.cluster.pid(target.leader)
+    assert resource.prlimit(pid, resource.RLIMIT_NOFILE) == (HARD_FILES, HARD_FILES)
+    assert target.ask(api.RaftStatus()) == "accepted"
+    ports = listening_ports(pid)
+    assert len(ports) == 3, "gRPC, HTTP and Raft"
+
+    idle = [target.connect(port) for _ in range(1_100) for port in ports]
+    slow = https(target)
+    slow.sendall(b"GET /healthz HTTP/1.1\r\n")
+
+    assert target.ask(api.RaftSnapshot()) == "accepted"
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=cluster.tls.context(server_side=False)))
+    with opener.open(f"https://{cluster.http_addresses[target.leader]}/healthz", timeout=TIMEOUT_S) as response:
+        assert response.status == 200
+    for connection in (slow, *idle):
+        read_to_end(connection)
+    assert "Too many open files" not in cluster.log(target.leader)
+
+
+@pytest.mark.usefixtures("many_files")
+def test_a_host_with_a_certificate_cannot_keep_all_grpc_connections(target: Target):
+    cluster = target.cluster
+    address, context = cluster.addresses[target.leader], cluster.tls.context(server_side=False)
+    context.set_alpn_protocols(["h2"])
+    kept = []
+    try:
+        for _ in range(620):
+            with suppress(OSError):
+                plain = target.connect(int(address.rpartition(":")[2]))
+                kept.append(context.wrap_socket(plain, server_hostname="127.0.0.1"))
+                kept[-1].sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000"))
+
+        eventually(lambda: len(open_files(cluster.pid(target.leader))) < 550)
+        with open_channel(address, cluster.tls, [("grpc.enable_http_proxy", 0)]) as channel:
+            assert channel.unary_unary(api.path(api.RaftStatus))(api.encode(api.RaftStatus()), timeout=TIMEOUT_S)
+    finally:
+        for connection in kept:
+            connection.close()
+
+
+def test_a_snapshot_that_cannot_open_its_file_is_repeated(target: Target):
+    follower, pid = target.follower, target.cluster.pid(target.follower)
+    assert target.ask(api.RaftStatus(), to=follower) == "accepted"
+    before = target.cluster.status()[follower].snapshot_index
+
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, HARD_FILES))
+    try:
+        assert "Too many open files" in target.ask(api.RaftSnapshot(), to=follower)
+    finally:
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+
+    eventually(lambda: target.cluster.status()[follower].snapshot_index > before, retry=(KeyError,))

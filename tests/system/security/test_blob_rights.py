@@ -1,0 +1,91 @@
+"""The data of a project is out of reach for other projects, viewers and their tasks."""
+
+import hashlib
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.support import stores
+from tests.support.cluster import Cluster
+from tests.support.principals import named
+from tests.system.security.test_rights import Callers
+from tiflow.rpc import api
+from tiflow.rpc.executor_reads import holder_call
+from tiflow.rpc.tls import open_channel
+from tiflow.spec.blobs import Part, Route
+from tiflow.spec.model import Blob
+
+
+@pytest.fixture(scope="module")
+def callers() -> Iterator[Callers]:
+    with Cluster(executors=2, tls=True) as cluster, ExitStack() as stack:
+        callers = Callers(cluster, stack)
+        for name in ("red", "blue"):
+            callers.admin.projects.set(name)
+        yield callers
+
+
+def at_executor(callers: Callers, route: Route, request: api.Request[Any]) -> str:
+    path, metadata = holder_call(route, type(request))
+    with open_channel(route.address, callers.guest, [], to_master=False) as channel:
+        try:
+            channel.unary_unary(path)(api.encode(request), timeout=60, metadata=metadata)
+        except grpc.RpcError as error:
+            return error.code().name
+    return "OK"
+
+
+def test_only_submitters_of_its_project_reach_a_blob(callers: Callers):
+    red, blue = (callers.client(callers.token("submitter", name)) for name in ("red", "blue"))
+    theirs, own = red.put(os.urandom(100_000)), blue.put(os.urandom(100_000))
+    (blob,), (own_blob,) = theirs._package.blobs(), own._package.blobs()
+    route = blue._masters.call(api.FindBlobs("blue", (own_blob,))).routes[0]
+    read = api.ReadBlobs(route.holder, "red", (blob,))
+    requests = (
+        read,
+        api.KeepBlobs("lease", "red", (blob,)),
+        api.FindBlobs("red", (blob,)),
+        api.WriteBlobs(route.holder, "red", ()),
+    )
+    bodies = {type(one).__name__: api.encode(one) for one in requests}
+
+    for proof, code in (
+        (callers.token("submitter", "blue"), "PERMISSION_DENIED"),
+        (callers.token("viewer", "red"), "PERMISSION_DENIED"),
+        (callers.token("submitter", "red"), "OK"),
+    ):
+        assert callers.walk(proof, callers.follower, bodies) == dict.fromkeys(bodies, code)
+    assert blue._masters.call(api.FindBlobs("blue", (blob,))).holders == ((),), "knowing its SHA-256 is not enough"
+
+    for_job = red._masters.call(api.GetTicket(red.run_command(["true"]).uid, route.holder))
+    assert at_executor(callers, route, api.ReadBlobs(route.holder, "blue", (own_blob,))) == "OK"
+    assert at_executor(callers, route, read) == "PERMISSION_DENIED"
+    assert at_executor(callers, Route(route.holder, route.address, for_job), read) == "PERMISSION_DENIED"
+    assert at_executor(callers, Route(route.holder, route.address), read) == "UNAUTHENTICATED"
+    assert at_executor(callers, route, api.ExpectBlobs(route.holder, "blue", (blob,))) == "PERMISSION_DENIED"
+
+
+def test_a_holder_takes_only_expected_blobs_with_the_right_content(callers: Callers):
+    blue, blob = callers.client(callers.token("submitter", "blue")), Blob(hashlib.sha256(b"right").hexdigest(), 5)
+    route = blue._masters.call(api.KeepBlobs("poison", "blue", (blob,))).target
+
+    def write(project: str, *parts: Part) -> str:
+        return at_executor(callers, route, api.WriteBlobs(route.holder, project, parts))
+
+    assert write("blue", Part(Blob(hashlib.sha256(b"x").hexdigest(), 1), 0, b"x")) == "NOT_FOUND"
+    assert write("blue/..", Part(blob, 0, b"right")) == "INVALID_ARGUMENT"
+    assert write("blue", Part(blob, 0, b"wrong")) == "INVALID_ARGUMENT"
+    assert blob.sha256 not in {path.name for name in ("e1", "e2") for path in stores.files(callers.cluster, name)}
+
+
+def test_an_executor_reports_only_its_own_store(callers: Callers):
+    uids = {one.name: one.uid for one in callers.admin.executors()}
+    for holder in (uids["e1"], callers.leader):
+        body = {"ReportBlobs": api.encode(api.ReportBlobs(holder, "series", is_first=True))}
+        assert callers.walk(callers.certificate(named("e2")), callers.follower, body) == {
+            "ReportBlobs": "PERMISSION_DENIED"
+        }

@@ -1,0 +1,34 @@
+"""Tasks with their own uids cannot block their executor, or pass their uid on."""
+
+import errno
+import os
+from contextlib import ExitStack
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.support.cluster import Cluster
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+SPLICE = """
+import os, socket
+ours, theirs = socket.socketpair()
+theirs.send(b"x")  # without data it would hold the lock of the pipe
+try: os.splice(ours.fileno(), 1, 1)
+except OSError as error: raise SystemExit(f"errno {error.errno}")
+"""
+
+
+def test_own_uids_are_not_reused_and_cannot_splice_into_their_output():
+    settings = {"sandbox": {"level": "user"}}
+    # not in /tmp: the way to a box there is a part of its private /tmp, so that it is never reused anyway
+    with TemporaryDirectory(dir="/var/tmp") as directory, ExitStack() as stack:
+        os.chmod(directory, 0o755)
+        cluster = stack.enter_context(Cluster(masters=1, executors=1, data_dir=directory, executor_config=settings))
+        client = cluster.client()
+        uids = client.run_command(["id", "-u"], count=3, result="stdout").results()
+        (spliced,) = client.run_python("builtins:exec", [SPLICE], retries_max=0).results(outcomes=True)
+
+        assert len({one.value for one in uids}) == 3
+        assert f"errno {errno.EINVAL}" in spliced.error

@@ -1,0 +1,238 @@
+"""An executor and its tasks can reach only what is placed on it, and its port serves only callers with a ticket."""
+
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.principals import named
+from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refused
+from tiflow.errors import PermissionDenied
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.callers import UPLOADS_MAX
+from tiflow.rpc.executor_reads import TICKET
+from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
+from tiflow.rpc.tls import Tls, open_channel
+from tiflow.security.principal import UNVERIFIED, Principal
+from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
+from tiflow.spec.job_file import parse_job
+
+METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
+READING = {"Identify", "FetchResult", "FetchStored", "ListFiles", "Logs", "Output"}
+REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED")
+
+
+@pytest.fixture(scope="module")
+def callers() -> Iterator[Callers]:
+    with Cluster(executors=1, slots=8, tls=True) as cluster, ExitStack() as stack:
+        callers = Callers(cluster, stack)
+        for name in ("red", "blue"):
+            callers.admin.projects.set(name)
+        yield callers
+
+
+def served(callers: Callers, tls: Tls, ticket: bytes, job_uid: int, **deliver: Any) -> set[str]:
+    """Return the methods of the executor that do not refuse a caller."""
+    found, address = set(), callers.admin.executors()[0].address
+    with open_channel(address, tls, [], to_master=False) as channel:
+        for name, method in METHODS.items():
+            request = getattr(pb, method.input_type.name)(**(deliver if name == "Deliver" else {}))
+            if hasattr(part := getattr(request, "task", request), "job_uid"):
+                part.job_uid = job_uid
+            call = channel.unary_stream(f"/tiflow.v1.Executor/{name}")
+            try:
+                list(call(request.SerializeToString(), timeout=60, metadata=((TICKET, ticket),)))
+            except grpc.RpcError as error:
+                if error.code().name in REFUSED:
+                    continue
+            found.add(name)
+    return found
+
+
+def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
+    admin, executor = callers.admin, callers.admin.executors()[0].uid
+    job, other = (admin.run_command(["echo", "hello"], project=name) for name in ("red", "blue"))
+    ticket = callers.client(callers.token("viewer", "red"))._masters.call(api.GetTicket(job.uid, executor))
+    forged = sign_ticket(b"x" * 32, Ticket(job.uid, 1 << 50, 1 << 50))
+
+    assert served(callers, callers.certificate(named("m9")), b"", job.uid) == set(METHODS)
+    for principal in (named("ops"), named("e9"), Principal(UNVERIFIED, "old")):
+        assert not served(callers, callers.certificate(principal), b"", job.uid)
+    assert not served(callers, callers.guest, forged, job.uid)
+    assert served(callers, callers.guest, ticket, job.uid) == READING
+    assert served(callers, callers.guest, ticket, other.uid) == {"Identify"}
+    relayed = api.encode(api.ReadExecutor(executor, "OwnLog"))
+    codes = [
+        callers.walk(callers.token(role), callers.follower, {"ReadExecutor": relayed})
+        for role in ("operator", "admin")
+    ]
+    assert codes == [{"ReadExecutor": "PERMISSION_DENIED"}, {"ReadExecutor": "OK"}]
+
+
+def test_a_revocation_ends_only_the_logs_that_the_revoked_caller_follows(callers: Callers, tmp_path: Path):
+    script = f"echo one; until test -e {tmp_path}/go; do sleep 0.05; done; echo two"
+    job, token = callers.admin.run_command(["sh", "-c", script]), callers.token("viewer")
+    revoked, other = (callers.client(one).logs(job.id, follow=True) for one in (token, callers.token("viewer")))
+    assert next(revoked).data == next(other).data == b"one\n"
+
+    callers.admin.tokens.revoke(token)
+
+    with pytest.raises(tiflow.Unauthenticated):
+        next(revoked)
+    (tmp_path / "go").touch()
+    assert [chunk.data for chunk in other] == [b"two\n"]
+
+
+def test_an_executor_cannot_be_another_one(callers: Callers):
+    admin = callers.admin
+    job, victim = admin.run_command(["sleep", "600"]), admin.executors()[0]
+    eventually(lambda: admin.tasks(job.id)[0].state == "running")
+    own = {"boot_id": "b", "address": victim.address, "slots": 1, "cluster_id": admin.cluster_status().cluster_id}
+    hellos = [
+        pb.Hello(uid=uid, name=name, incarnation=incarnation, gone=gone, **own)
+        for uid, name in ((victim.uid, "e1"), (victim.uid, "e9"), ("new", "e1"))
+        for incarnation, gone in ((0, False), (victim.incarnation, False), (victim.incarnation, True))
+    ]
+
+    with open_channel(callers.leader, callers.certificate(named("e9")), []) as channel:
+        for hello in hellos:
+            messages = pb.ExecutorMessage(hello=hello), pb.ExecutorMessage(goodbye=pb.Goodbye())
+            assert next(SessionsStub(channel).Session(iter(messages), timeout=60)).refused.code == "PERMISSION_DENIED"
+
+    assert [(task.state, task.attempt) for task in admin.tasks(job.id)] == [("running", 1)]
+    job.cancel()
+
+
+def test_an_executor_finds_only_the_outputs_that_its_tasks_need(callers: Callers):
+    groups = [{"name": name, "argv": ["true"], "outputs": ["*"]} for name in ("a", "b")]
+    groups.append({"name": "c", "argv": ["sleep", "600"], "after": ["a", "b"], "inputs": [{"group": "a"}]})
+    job = callers.admin.submit(parse_job({"group": groups}, "job", None))
+    eventually(lambda: job.info().succeeded == 2 and job.info().running == 1)
+
+    def finds(executor: str, uid: int, group: str) -> bool:
+        masters = callers.client(callers.certificate(named(executor)))._masters
+        for placement in range(1, 100):
+            with suppress(PermissionDenied):
+                return bool(masters.call(api.FindOutputs(uid, group, placement)).tasks)
+        return False
+
+    assert finds("e1", job.uid, "a")
+    assert not any((finds("e9", job.uid, "a"), finds("e1", job.uid, "b"), finds("e1", job.uid + 1, "a")))
+    job.cancel()
+
+
+def test_only_the_executor_of_an_attempt_acts_for_it(callers: Callers):
+    job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
+    eventually(lambda: job.info().running == 2)
+    own, other = callers.certificate(named("e1")), callers.certificate(named("e9"))
+
+    def bodies(attempt: int) -> dict[str, bytes]:
+        holder = api.Holder(job.id, job.uid, "", attempt)
+        requests = (
+            api.PutCheckpoint(holder, "key", b""),
+            api.GetCheckpoint(holder, "key"),
+            api.ListCheckpoints(holder),
+            api.DeleteCheckpoint(holder, "key"),
+            api.FindMember(holder, "master", 0),
+            api.StopWorkers(job.uid, attempt, "none", 0, 1),
+        )
+        return {type(one).__name__: api.encode(one) for one in requests}
+
+    assert "PERMISSION_DENIED" not in callers.walk(own, callers.follower, bodies(1)).values()
+    for tls, attempt in ((other, 1), (other, 0), (own, 0), (own, 4_000_000_000)):
+        assert set(callers.walk(tls, callers.follower, bodies(attempt)).values()) == {"PERMISSION_DENIED"}
+    _, ticket = callers.client(own)._masters.call(api.FindMember(api.Holder(job.id, job.uid, "", 1), "master", 0))
+    assert served(callers, own, ticket, job.uid, attempt=1, to="x") == {"Deliver", "AskMember"}
+    assert served(callers, own, ticket, job.uid, attempt=1, to="x", sender="worker-0") == {"AskMember"}
+    assert not served(callers, own, ticket, job.uid + 1, attempt=1)
+    job.cancel()
+
+
+def test_a_task_is_a_submitter_in_its_project_until_its_attempt_ends(callers: Callers, tmp_path: Path):
+    script = (
+        f"cd {tmp_path}; trap '' TERM; cp $TIFLOW_TOKEN_FILE new; mv new token; until [ -e end ]; do sleep .1; done"
+    )
+    job, theirs = (
+        callers.admin.run_command(["sh", "-c", one], project=name, grace_s=3_600)
+        for one, name in ((script, "red"), ("sleep 600", "blue"))
+    )
+    token = eventually((tmp_path / "token").read_text, retry=(OSError,))
+    task, (placement, start, stop) = callers.client(token), claim_of(token)
+
+    me = task.whoami()
+    assert (me.kind, me.name, me.role, me.projects) == ("task", f"job/{job.id}", "submitter", ("red",))
+    codes = callers.walk(token, callers.follower)
+    allowed = f"{ALLOWED['viewer']}|{ALLOWED['submitter']}"
+    assert {name for name, code in codes.items() if code != "PERMISSION_DENIED"} == set(
+        filter(re.compile(allowed).fullmatch, PATHS)
+    )
+    with pytest.raises(tiflow.PermissionDenied):
+        task.cancel(theirs.id)
+    for forged in (task_token(b"x" * 32, placement, start, stop), f"tt_{placement + 1:016x}{token[19:]}"):
+        assert is_refused(callers.client(forged))
+    theirs.cancel()
+    child = task.run_command(["sleep", "600"])
+    job.cancel()
+    with pytest.raises(tiflow.PermissionDenied, match="it was canceled"):
+        task.run_command(["true"])
+    child.cancel()
+    (tmp_path / "end").touch()
+    eventually(partial(is_refused, task))
+
+
+def test_tasks_of_all_kinds_submit_to_their_own_project(callers: Callers):
+    submitter = callers.client(callers.token("submitter", "red"))
+    code = "import tiflow; print(tiflow.Client().run_command(['true']).wait().project, end='')"
+
+    def nested(_: object) -> tuple[str, int]:
+        with tiflow.Client() as client, client.executor(id="inner") as pool:
+            return client.get("inner").project, len(pool.submit(bytes, 1_000).result())
+
+    assert next(submitter.run_command([sys.executable, "-c", code], result="stdout").results()).value == "red"
+    assert tuple(submitter.run(nested, None)) == ("red", 1_000)
+
+
+def test_a_request_is_not_awaited_before_its_caller_is_known_and_not_many_at_once(callers: Callers):
+    job, executor, done = callers.admin.run_command(["true"]), callers.admin.executors()[0], threading.Event()
+    ticket = (TICKET, callers.admin._masters.call(api.GetTicket(job.uid, executor.uid)))
+    token = "authorization", f"Bearer {callers.token('viewer')}"
+    ports = (callers.leader, PATHS["GetCaller"], token), (executor.address, "/tiflow.v1.Executor/Identify", ticket)
+
+    def never() -> Iterator[bytes]:
+        done.wait()
+        yield from ()
+
+    with ExitStack() as stack:
+        stack.callback(done.set)
+        for address, path, proof in ports:
+            channel = stack.enter_context(open_channel(address, callers.guest, [], to_master=proof is token))
+            call = partial(channel.stream_unary(path).future, timeout=60)
+            assert call(never()).code() is grpc.StatusCode.UNAUTHENTICATED
+            slow = [call(never(), metadata=(proof,)) for _ in range(UPLOADS_MAX + 1)]
+            assert "still arriving" in eventually(lambda: [one for one in slow if one.done()])[0].details()  # noqa: B023
+        assert callers.admin.whoami()
+
+
+def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: Callers):
+    job = callers.admin.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000})
+    eventually(lambda: job.info().running == 2)
+    hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
+    events = [pb.TaskEvent(placement=number, stop=1, kind="failed", error="forged") for number in range(500)]
+    messages = {"hello": hello}, {"events": pb.Events(seq=1, events=events)}, {"goodbye": {}}
+
+    with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:
+        answers = list(SessionsStub(channel).Session((pb.ExecutorMessage(**one) for one in messages), timeout=60))
+
+    assert any(answer.HasField("events_ack") for answer in answers)
+    assert "forged" not in repr(job.info())
+    job.cancel()

@@ -1,0 +1,32 @@
+"""Odd files that tasks leave in the data directory do not end their executor."""
+
+from tests.support.cluster import Cluster
+
+NO_SANDBOX = {"sandbox": {"level": "off"}}  #: else tasks cannot reach the data directory
+
+
+def test_an_executor_survives_odd_names_and_deep_trees():
+    deep = "/".join("a" * 1_500)
+    with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
+        client, data = cluster.client(), cluster.data_dir("e1")
+        odd = f"mkdir -p {deep}; cd {data}; mkdir -p work/{deep} logs/1/{deep} results/{'9' * 30} results/²"
+        assert client.run_command(["sh", "-ec", odd], outputs=["**"], retries_max=0).wait(timeout_s=60).ended
+        assert (data / "work" / "a").exists()
+
+        cluster.restart("e1")
+
+        assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
+        assert not (data / "work" / "a").exists()
+        client.run_command(["rm", "-rf", f"{data}/logs/1"]).wait(timeout_s=60)
+
+
+def test_the_files_of_a_job_are_listed_despite_odd_directories_among_them():
+    with Cluster(masters=1, executors=1, executor_config=NO_SANDBOX) as cluster:
+        client = cluster.client()
+        job = client.run_command(["touch", "report"], outputs=["report"])
+        job.wait(timeout_s=60)
+        names = f"main/odd main/1 main/1.x main/².1 main/{2**32}.1 main/0.{'9' * 30} $(printf '\\377')/0.1"
+        odd = f"cd {cluster.data_dir('e1')}/files/{job.uid}; mkdir -p {names}"
+        assert client.run_command(["sh", "-ec", odd], retries_max=0).wait(timeout_s=60).state == "Finished"
+
+        assert [file.name for file in client.files(job.id)] == ["report"]

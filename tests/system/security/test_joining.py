@@ -1,0 +1,143 @@
+"""Executors join with a token, and get nothing but their own name."""
+
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+from cryptography.x509 import load_pem_x509_certificate
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.ports import free_port
+from tests.support.principals import named
+from tiflow.rpc import api, certificates
+from tiflow.rpc.certificates import public_key_of
+from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.tls import Tls
+from tiflow.security.tokens import new_token
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("joining")
+    (directory / "fleet").write_text(new_token())
+    security = {
+        "ca-key-path": f"{directory}/certificates/ca-key.pem",
+        "executor-cert-ttl": "48s",
+        "tokens": [{"name": "fleet-*", "role": "join", "file": f"{directory}/fleet"}],
+    }
+    with Cluster(executors=0, tls=True, data_dir=directory, master_config={"security": security}) as cluster:
+        yield cluster
+
+
+def test_an_executor_joins_once_renews_its_certificate_and_can_be_revoked(cluster: Cluster):
+    admin, file, own = cluster.client(), cluster.directory / "e7.token", cluster.data_dir("e7") / "tls"
+    file.write_text(cluster.cli("executor", "token", "--name", "e7", check=True).stdout)
+    cluster.join_executor("e7", file)
+    cluster.wait_executors(1)
+    first = (own / "executor.pem").read_bytes()
+    assert [one.name for one in admin.executors()] == ["e7"]
+    assert not (own / "executor-key.pem").stat().st_mode & 0o077
+    assert "already used" in try_to_join(cluster, file)
+
+    eventually(lambda: (own / "executor.pem").read_bytes() != first)
+    file.rename(used := file.with_suffix(".used"))
+    cluster.restart("e7")
+    assert admin.run(bytes, 1_000) == bytes(1_000)
+
+    job = admin.run_command(["sleep", "600"])
+    eventually(lambda: job.info().running)
+    used.rename(file)
+    admin.revoke_certificates("e7")
+    eventually(lambda: "cannot join with this token" in cluster.log("e7"))
+    eventually(lambda: {one.state for one in admin.executors()} == {"gone"})
+    file.write_text(admin.tokens.create_for_executor("e7"))
+    eventually(lambda: admin.tasks(job.id)[0].state == "running", within_s=40)
+    job.cancel()
+
+
+def test_a_token_works_only_for_its_name_and_its_cluster(cluster: Cluster, tmp_path: Path):
+    token, file = cluster.client().tokens.create_for_executor("e8"), tmp_path / "token"
+    file.write_text(token)
+    assert "the token is for e8" in try_to_join(cluster, file, "--name", "e7")
+    file.write_text(token[:-64] + "0" * 64)
+    assert "does not have the CA" in try_to_join(cluster, file)
+    assert "needs TLS" in cluster.cli("executor", "--join", "192.0.2.1:10240").stderr
+
+
+def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: Cluster, tmp_path: Path):
+    key, token = public_key_of(tmp_path / "key.pem"), (cluster.directory / "fleet").read_text()
+    addresses = list(cluster.addresses.values())
+    with MasterChannel(addresses, tls=Tls(cluster.tls.ca_path), token=token) as masters:
+        for name in ("fleet-1", "fleet-2"):
+            (tmp_path / "cert.pem").write_bytes(masters.call(api.IssueCertificate(name, "node", key))[1])
+        cluster.client().revoke_certificates("fleet-1")
+        for name, host in (("fleet-1", "node"), ("m1", "node"), ("fleet-3", "master.tiflow.invalid"), ("", "a")):
+            with pytest.raises((tiflow.PermissionDenied, tiflow.InvalidArgument)):
+                masters.call(api.IssueCertificate(name, host, key))
+    tls = Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem")
+    with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.PermissionDenied, match="for fleet-2"):
+        masters.call(api.IssueCertificate("fleet-3", "node", key))
+
+
+def test_a_token_in_the_environment_comes_before_a_certificate_there(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+):
+    token, tls = cluster.client().tokens.create("ada", "viewer"), cluster.tls
+    paths = {"ca_path": tls.ca_path, "cert_path": tls.cert_path, "key_path": tls.key_path}
+    monkeypatch.setenv("TIFLOW_TOKEN", token)
+    with tiflow.Client(cluster.master_addrs, **paths) as client:
+        assert client.whoami().name == "ops"
+    for key, path in paths.items():
+        monkeypatch.setenv(f"TIFLOW_{key.upper()}", path)
+    with tiflow.Client(cluster.master_addrs) as client:
+        assert client.whoami().name == "ada"
+
+
+def test_a_renewal_never_expires_earlier(cluster: Cluster):
+    """To a master whose clock is behind, the current certificate looks like this one."""
+    tls = Tls(*certificates.issue(cluster.certificates, named("e5"), ["h"], days=9))
+    before_ms = tls.own()[1].expires_at_ms
+    with MasterChannel(list(cluster.addresses.values()), tls=tls) as masters:
+        _, renewed = masters.call(api.IssueCertificate("", "h", public_key_of(Path(tls.key_path))))
+    assert certificates.principal_of(load_pem_x509_certificate(renewed))[1].expires_at_ms >= before_ms
+
+
+def test_no_renewal_overtakes_a_revocation(cluster: Cluster, tmp_path: Path):
+    admin, addresses, key = cluster.client(), list(cluster.addresses.values()), public_key_of(tmp_path / "key.pem")
+    tls, request = (
+        Tls(cluster.tls.ca_path, f"{tmp_path}/cert.pem", f"{tmp_path}/key.pem"),
+        api.IssueCertificate("", "h", key),
+    )
+
+    def renew_until_revoked(masters: MasterChannel) -> None:
+        with suppress(tiflow.Unauthenticated):
+            while True:
+                issued.append(masters.call(request)[1])
+
+    for _ in range(4):
+        with MasterChannel(
+            addresses, tls=Tls(tls.ca_path), token=admin.tokens.create_for_executor("racer")
+        ) as masters:
+            Path(tls.cert_path).write_bytes(masters.call(request)[1])
+        issued: list[bytes] = []
+        with MasterChannel(addresses, tls=tls) as masters, ThreadPoolExecutor() as threads:
+            threads.map(renew_until_revoked, [masters] * 6)
+            eventually(partial(len, issued))
+            admin.revoke_certificates("racer")
+        for certificate in issued[-6:]:
+            Path(tls.cert_path).write_bytes(certificate)
+            with MasterChannel(addresses, tls=tls) as masters, pytest.raises(tiflow.Unauthenticated):
+                masters.call(request)
+
+
+def try_to_join(cluster: Cluster, token_file: Path, *options: str) -> str:
+    shutil.rmtree(cluster.directory / "other", ignore_errors=True)
+    own = ["--addr", f"127.0.0.1:{free_port()}", "--data-dir", "other", "--token-file", str(token_file)]
+    done = cluster.cli("executor", "--join", cluster.master_addrs, *own, *options, input="")
+    assert done.returncode in (9, 10), done.stderr
+    return done.stderr

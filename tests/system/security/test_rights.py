@@ -1,0 +1,354 @@
+"""Every wrong caller is refused on every gRPC method of the masters."""
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from msgspec.structs import fields, replace
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tests.support.principals import named
+from tiflow.raft import raft_pb2
+from tiflow.rpc import api, certificates, tiflow_pb2
+from tiflow.rpc.callers import FORWARDED, ON_BEHALF
+from tiflow.rpc.tls import Tls, open_channel
+from tiflow.security.principal import ROLES, UNVERIFIED, Principal
+from tiflow.security.rights import RIGHTS
+from tiflow.security.tokens import new_token
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
+PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
+    f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
+}
+#: Written independently of the table, so that a slip in it fails. Each role also has the methods of those before it.
+ALLOWED = {
+    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
+    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "|ReadMember|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
+    "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
+    "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
+    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
+    "|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
+    "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
+    "|(Find|Read|Report)Blobs|RefusePlacement",
+    "metrics": "GetCaller",
+    "join": "GetCaller|IssueCertificate",
+    "master": ".*",
+}
+#: claims that only a master is believed
+FORGED = (FORWARDED, "m1"), (ON_BEHALF, api.encode((named("m1"), "127.0.0.1")))
+GROUP = GroupSpec("main", Command(("true",), {"PASSWORD": "hunter2"}))
+
+
+class Callers:
+    def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
+        self.cluster, self._stack, self.admin = cluster, stack, cluster.client()
+        leader = cluster.wait_leader()
+        self.leader = cluster.addresses[leader]
+        self.follower = next(address for name, address in cluster.addresses.items() if name != leader)
+        self.guest = Tls(cluster.tls.ca_path)
+
+    def certificate(self, principal: Principal, cluster: str = "default") -> Tls:
+        return Tls(*certificates.issue(self.cluster.certificates, principal, ["127.0.0.1"], 1, cluster))
+
+    def token(self, role: str, *projects: str, **options: Any) -> str:
+        return self.admin.tokens.create(role, role, projects=projects, **options)
+
+    def client(self, proof: str | Tls) -> tiflow.Client:
+        own = (
+            {"token": proof} if isinstance(proof, str) else {"cert_path": proof.cert_path, "key_path": proof.key_path}
+        )
+        return self._stack.enter_context(tiflow.Client(self.follower, ca_path=self.guest.ca_path, **own))
+
+    def walk(self, proof: str | Tls, address: str, bodies: dict[str, bytes] | None = None) -> dict[str, str]:
+        """Return the status of each method. The default body is invalid, so a call that passes changes nothing."""
+        tls, token = (self.guest, proof) if isinstance(proof, str) else (proof, "")
+        metadata, codes = (*FORGED, *[("authorization", f"Bearer {token}")] * bool(token)), {}
+        with open_channel(address, tls, []) as channel:
+            for name, body in (bodies or dict.fromkeys(PATHS, b"\xc1")).items():
+                call = channel.unary_stream(PATHS[name])(body, timeout=60, metadata=metadata)
+                try:
+                    next(call, None)
+                    codes[name] = "OK"
+                except grpc.RpcError as error:
+                    codes[name] = error.code().name
+                call.cancel()
+        return codes
+
+
+@pytest.fixture(scope="module")
+def callers() -> Iterator[Callers]:
+    config = {"metadata": {"retention": "0s"}, "security": {"project-share": 0.005}}
+    patch = "from tiflow.master import job_list; job_list.SEARCHED_MAX = 2\n"
+    patch += "from tiflow.rpc import floods; floods.REFUSALS_MAX = 10**9"  # to try all methods looks like a flood
+    patches = dict.fromkeys(("m1", "m2", "m3"), patch)
+    with (
+        Cluster(executors=1, slots=8, tls=True, master_config=config, patches=patches) as cluster,
+        ExitStack() as stack,
+    ):
+        callers = Callers(cluster, stack)
+        for name in ("red", "blue", "green"):
+            callers.admin.projects.set(name)
+        yield callers
+
+
+def test_each_method_has_a_row():
+    assert PATHS.keys() <= RIGHTS.keys()
+
+
+def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
+    expired, revoked, valid = callers.token("admin", ttl_s=1), callers.token("admin"), callers.token("admin")
+    proofs = {
+        "none": "",
+        "nonsense": "x",
+        "unknown": new_token(),
+        "wrong secret": valid[:-64] + "0" * 64,
+        "expired": expired,
+        "revoked": revoked,
+        "revoked certificate": callers.certificate(named("fired")),
+        "old certificate with the host of the masters": callers.certificate(Principal(UNVERIFIED, "old")),
+        "master of another cluster": callers.certificate(named("m8"), "staging"),
+    }
+    ahead = callers.certificate(Principal("user", "hasty", "admin", issued_at_ms=2**46))
+    callers.admin.revoke_certificates("hasty")
+    eventually(partial(is_refused, callers.client(ahead)))  # although the clock of its issuer was ahead
+    callers.admin.tokens.revoke(revoked)
+    number = callers.admin.revoke_certificates("fired")
+    for name in ("expired", "revoked certificate"):
+        eventually(partial(is_refused, callers.client(proofs[name])))
+
+    for name, proof in proofs.items():
+        for address in (callers.leader, callers.follower):
+            assert callers.walk(proof, address) == dict.fromkeys(PATHS, "UNAUTHENTICATED"), name
+    later = ["fired", "--role=admin", f"--after-revocation={number}", "--json"]
+    paths = json.loads(callers.cluster.cli("cert", "issue", str(callers.cluster.certificates), *later).stdout)
+    assert callers.client(Tls(**paths)).whoami().role == "admin"
+
+
+@pytest.mark.parametrize("who", ALLOWED)
+def test_each_kind_and_role_can_call_only_its_methods(callers: Callers, who: str):
+    included = ROLES[: ROLES.index(who) + 1] if who in ROLES else [who]
+    expected = {name for name in PATHS if any(re.fullmatch(ALLOWED[one], name) for one in included)}
+    is_process = who in ("master", "executor")
+    proof = callers.certificate(Principal(who, "other")) if is_process else callers.token(who)
+    second = callers.certificate(Principal("user", who, who)) if who in ROLES else proof
+
+    for codes in (callers.walk(proof, callers.follower), callers.walk(second, callers.leader)):
+        assert {name for name, code in codes.items() if code != "PERMISSION_DENIED"} == expected
+        assert not {"UNAUTHENTICATED", "INTERNAL", "UNKNOWN"} & set(codes.values())
+
+
+@pytest.mark.parametrize("archived", [False, True])
+def test_no_method_reaches_an_object_of_another_project(callers: Callers, archived: bool):
+    admin = callers.admin
+    before = admin.cluster_status().archived
+    job = admin.run_command(["true"] if archived else ["sleep", "600"], project="red")
+    own = admin.run_command(["true"], project="blue", selectors=["never"])
+    admin._masters.call(schedule("theirs", "red"))
+    eventually(lambda: not archived or (job.info().ended_at_ms and admin.cluster_status().archived > before))
+    spec = JobSpec(job.id, (GROUP,), project="red")
+    objects = {"id": job.id, "from_id": job.id, "uid": job.uid, "spec": spec, "holder": api.Holder(job.id)}
+    bodies = {name: body for name, kind in api.METHODS.items() if (body := about(kind, objects))}
+    bodies = {name: body for name, body in bodies.items() if not name.endswith("Blobs")}  # see test_blob_rights
+    mixed = (  # one field names an object of the caller, and the other one does not
+        api.WatchJob(own.id, job.uid, uncommitted=True),
+        api.RerunLost(own.id, job.uid, 0, 0),
+        api.GetCheckpoint(api.Holder(own.id, job.uid, "", 9), "key"),
+        api.ContinueJob(replace(spec, id="new", project="blue"), job.id, "t", 1),
+        api.UpdateJob(replace(spec, project="blue")),
+        api.SubmitJob(replace(spec, id="theirs-20990101T000000Z", project="blue"), "t", 1),
+        schedule("theirs", "blue"),
+    )
+    outsider = callers.token("operator", "blue")
+
+    assert len(bodies) > 30
+    assert callers.walk(outsider, callers.follower, bodies) == dict.fromkeys(bodies, "PERMISSION_DENIED")
+    codes = callers.walk(outsider, callers.leader, {type(one).__name__: api.encode(one) for one in mixed})
+    assert set(codes.values()) <= {"PERMISSION_DENIED", "NOT_FOUND"}, codes
+    codes = callers.walk(callers.token("submitter", "red"), callers.follower, bodies)
+    for_executors = {"StartWorkers", "StopWorkers", "FindMember", "FindOutputs"}
+    assert {name for name, code in codes.items() if code == "PERMISSION_DENIED"} == for_executors
+
+
+def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Callers):
+    admin, submitter = callers.admin, callers.client(callers.token("submitter", "green"))
+    viewer, before = callers.client(callers.token("viewer", "green")), admin.cluster_status().archived
+    theirs: dict[str, Any] = {"project": "red", "labels": {"project": "green"}, "retry": tiflow.RetryPolicy(1)}
+    first = submitter.run_command(["true"], items=["hunter2"], env={"PASSWORD": "hunter2"})
+    for number in range(5):
+        admin.run_command(["false"], id=f"hidden-{number}", **theirs).wait()
+    with submitter.executor(id="pool") as pool:
+        assert pool.submit(abs, -1).result() == 1
+        assert viewer.get("pool").project == "green"
+    long = submitter.run_job("fake", {"key-prefix": "hunter2"}, selectors=["never"])
+    running = admin.run_command(["sleep", "600"], id="hidden-running", **theirs)
+    admin._masters.call(schedule("hidden", "red"))
+    eventually(lambda: admin.cluster_status().archived >= before + 6 and running.info().running)
+
+    seen, page = [], None
+    while page is None or page.next:
+        seen += (page := viewer.list(limit=2, before_uid=page.next if page is not None else 0))
+    assert [job.id for job in seen if job.id != "pool"] == [long.id, first.id]
+    assert viewer.list(project="red") == viewer.list(project=["red", "green"], search="hidden") == ()
+    assert [project.name for project in viewer.projects.list()] == ["green"]
+    for request in (api.ListJobs(), api.ListSchedules(), api.GetOverview(), api.ListExecutorTasks("e1")):
+        assert ["hidden" in repr(one._masters.call(request)) for one in (admin, viewer)] == [True, False], request
+    for read in (tiflow.Client.overview, lambda client: list(client.cluster_events(tail=10_000))):
+        assert ["hidden" in repr(read(one)) for one in (admin, viewer)] == [True, False], read
+    inputs = (
+        api.GetJob(first.id, True),
+        api.GetJob(long.id, True),
+        api.ListTasks(first.id),
+        api.GetAttempts(first.id, "main", 0),
+    )
+    for request in inputs:
+        assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+
+
+def test_viewers_see_neither_the_signals_nor_the_arguments_of_a_durable_job(callers: Callers):
+    submitter, viewer = (callers.client(callers.token(role, "blue")) for role in ("submitter", "viewer"))
+
+    @tiflow.job
+    def private(word: str) -> None:
+        tiflow.task(len)(tiflow.wait_for_signal("word"))
+
+    submitter.deploy(private)
+    job = submitter.start("private", "hunter2")
+    job.signal("word", "hunter2")
+    job.result()
+
+    for request in (api.ListSteps(job.id), api.ListTasks(job.id)):
+        assert ["hunter2" in repr(one._masters.call(request)) for one in (submitter, viewer)] == [True, False]
+    digests = [one._masters.call(api.ListSteps(job.id)).steps[1].spec.digest for one in (submitter, viewer)]
+    assert list(map(bool, digests)) == [True, False]
+    assert [step.preview for step in viewer.steps(job.id).steps] == ["", "7"]
+
+
+def test_a_project_cannot_fill_the_masters(callers: Callers):
+    callers.admin.projects.set("greedy")
+    greedy = callers.client(callers.token("submitter", "greedy"))
+    for number in range(5):
+        greedy._masters.call(schedule(f"greedy-{number}", "greedy"))
+    with pytest.raises(tiflow.ResourceExhausted, match="5 schedules"):
+        greedy._masters.call(schedule("more", "greedy"))
+    before = callers.admin.cluster_status().archived
+    greedy.run_command(["true"], id="archived", selectors=["never"]).cancel()
+    eventually(lambda: callers.admin.cluster_status().archived > before)
+    greedy.run_command(["true"], env={"LARGE": "x" * 3_000_000}, selectors=["never"])
+
+    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
+        greedy.run_command(["true"])
+    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
+        eventually(lambda: greedy.retry("archived") and not greedy.cancel("archived"))
+    team = callers.admin.run_job("fake", project="greedy", selectors=["never"])
+    with pytest.raises(tiflow.ResourceExhausted, match="project-share"):
+        callers.client(callers.certificate(named("m1")))._masters.call(api.StartWorkers(team.uid, 1, GROUP))
+    assert callers.client(callers.token("submitter", "blue")).run_command(["true"]).wait().state == "Finished"
+
+
+def test_a_job_cannot_inherit_the_checkpoints_of_the_last_owner_of_its_id(callers: Callers):
+    admin, thief = callers.admin, callers.client(callers.token("submitter", "red"))
+    first = admin.run_job("fake", project="blue", selectors=["never"])
+    admin.checkpoints(first.id, attempt=1).put("key", b"private")
+    first.cancel()
+    spec, own = admin.spec(first.id), thief.run_command(["true"])
+
+    def steal(id: str) -> None:
+        with suppress(tiflow.FailedPrecondition):  # the id is free, and `own` has no checkpoints
+            while True:
+                with suppress(tiflow.AlreadyExists):
+                    thief.submit(replace(spec, id=id, project="red"), from_job=own.id)
+                    return
+
+    for id in ("second", "third", "fourth"):
+        theirs = admin.submit(replace(spec, id=id), from_job=first.id)
+        with ThreadPoolExecutor() as threads:
+            threads.map(steal, [id] * 6)
+            theirs.cancel()
+            admin.delete(id)
+        assert id not in [job.id for job in thief.list()]
+
+
+def test_a_revocation_ends_open_streams(callers: Callers):
+    job, token = callers.admin.run_command(["true"], selectors=["never"]), callers.token("viewer")
+    certificate = callers.certificate(Principal("user", "reader", "viewer"))
+    request = partial(api.WatchJob, job.id)
+    streams = [callers.client(proof)._masters.stream(request, limit_s=None) for proof in (token, certificate)]
+    for stream in streams:
+        next(stream)
+
+    callers.cluster.cli("token", "revoke", token.split("_")[1], check=True)
+    callers.cluster.cli("cert", "revoke", "reader", check=True)
+
+    for stream in streams:
+        with pytest.raises(tiflow.Unauthenticated, match="was revoked"):
+            list(zip(range(8), stream, strict=False))
+
+
+HOLD_CALLS = """
+import asyncio, pathlib
+from tiflow.master.access import limits
+limits.SUBMISSIONS_PER_S = 0.1  # so each submission waits
+async def wait(*_):
+    (held := pathlib.Path({path!r})).touch()
+    while held.exists():
+        await asyncio.sleep(0.02)
+limits.Allowance._wait = wait
+"""
+
+
+def test_a_call_that_waits_for_its_turn_does_not_outlive_its_token(tmp_path: Path):
+    held = tmp_path / "held"
+    patches = {"m1": HOLD_CALLS.format(path=str(held))}
+    with Cluster(masters=1, executors=0, patches=patches) as cluster, ThreadPoolExecutor() as threads:
+        token = cluster.cli("token", "create", "leaver", "--role", "submitter", check=True).stdout.strip()
+        submission = threads.submit(cluster.client(token=token).run_command, ["true"])
+        eventually(held.exists)
+
+        cluster.client().tokens.revoke(token)
+        held.unlink()
+
+        assert isinstance(submission.exception(), tiflow.Unauthenticated)
+
+
+def test_a_master_replaces_its_revoked_token(callers: Callers):
+    name = callers.cluster.wait_leader()
+    old = callers.cluster.admin_token(name)
+    callers.client(old).tokens.revoke(old)
+
+    eventually(lambda: is_refused(callers.client(old)) and callers.cluster.admin_token(name) != old)
+    eventually(lambda: not is_refused(callers.client(callers.cluster.admin_token(name))))
+
+
+def is_refused(client: tiflow.Client) -> bool:
+    try:
+        return not client.whoami()
+    except tiflow.Unauthenticated:
+        return True
+
+
+def schedule(name: str, project: str) -> api.CreateSchedule:
+    spec = JobSpec(name, (GROUP,), project=project)
+    return api.CreateSchedule(name, spec, "0 0 1 1 *", "UTC", "skip", "skip", 1, new_token()[:20], True, True)
+
+
+def about(kind: Any, objects: dict[str, Any]) -> bytes:
+    """Return a request for these objects; b"" if the method takes none of them."""
+    objects = objects | ({"name": "theirs"} if "Schedule" in kind.__name__ else {})
+    own = {name: value for name, value in objects.items() if name in kind.__struct_fields__}
+    if not own or re.search("Token|Secret", kind.__name__):
+        return b""
+    if kind is api.ReadExecutor:
+        return api.encode(kind("any", "Logs", tiflow_pb2.LogsRequest(job_uid=objects["uid"]).SerializeToString()))
+    examples = {api.Text: "main", bytes: b"", GroupSpec: GROUP}
+    return api.encode(kind(**{one.name: examples.get(one.type, 0) for one in fields(kind) if one.required} | own))

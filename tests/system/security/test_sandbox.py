@@ -1,0 +1,268 @@
+"""Attacks of tasks on real executors, for each level, user and kind of kernel.
+
+The label of the executor says which attacks must fail, so these tests run on any kernel (`make sandbox_test`)."""
+
+# ruff: noqa: ASYNC240  a test may block
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from msgspec import msgpack
+
+from tests.support import imports
+from tests.support.cluster import SLOWDOWN, Cluster
+from tests.support.forked import Forked
+from tests.support.ports import free_port
+from tests.system.security import in_a_box, machine
+from tests.unit.exec.conftest import Executor, alive, descendants
+from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
+from tiflow.exec import capacity
+from tiflow.exec.sandbox import linux
+from tiflow.exec.sandbox.policy import PROMISES
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
+from tiflow.spec.model import Command, Limits
+
+pytestmark = pytest.mark.skipif(not linux.capabilities() >> linux.CAP_SYS_ADMIN & 1, reason="needs root")
+
+WAIT_S = 30 * SLOWDOWN
+START = """
+import json, sys, msgspec
+from tests.system.security import machine
+from tiflow.config.executor import ExecutorConfig
+from tiflow.errors import TiflowError
+from tiflow.exec.main import run
+machine.enter(sys.argv[2], **json.loads(sys.argv[3]))
+try:
+    sys.exit(run(msgspec.json.decode(open(sys.argv[1]).read(), type=ExecutorConfig), sys.argv[1]))
+except TiflowError as error:
+    sys.exit(str(error))
+"""
+NO_NAMESPACES = {"mounts": False, "pids": False, "network": False}
+#: user of the executor, its `[sandbox]`, and what the kernel lacks
+ROWS: dict[str, tuple[str, dict[str, str], dict[str, Any]]] = {
+    "root-off": ("root", {"level": "off"}, {}),
+    "root-basic": ("root", {}, {}),
+    "root-user": ("root", {"level": "user"}, {}),
+    "root-strict": ("root", {"level": "strict", "network": "none"}, {}),
+    "root-one_user": ("root", {"user": "nobody"}, {}),
+    "ordinary-off": ("ordinary", {"level": "off"}, {}),
+    "ordinary-basic": ("ordinary", {}, {}),
+    "ordinary-key_at_home": ("ordinary", {}, {}),
+    "ordinary-strict": ("ordinary", {"level": "strict", "network": "none"}, {}),
+    "container-basic": ("container", {}, {}),
+    "container-user": ("container", {"level": "user"}, {}),
+    "old-root-basic": ("root", {}, {"landlock": 0}),
+    "old-ordinary-basic": ("ordinary", {}, {"landlock": 2}),
+    "old-ordinary-no_namespaces": ("ordinary", {}, {"landlock": 2} | NO_NAMESPACES),
+    "old-container-strict": ("container", {"level": "strict"}, {"landlock": 0}),
+}
+#: leaves its session, its environment and its cgroup, and notes SIGTERM
+VICTIM = """
+echo secret >secret
+setsid env -i --block-signal=URG sh -c 'echo 0 >"$0/cgroup.procs"; exec sleep 601' "$1" 2>/dev/null &
+exec timeout 600 sh -c 'trap "echo cleaned >$0; exit" TERM; sleep 602 & wait' "$0"
+"""
+
+
+class Site:
+    """An executor with its files, and its leader."""
+
+    def __init__(
+        self, top: Path, leader: FakeLeader, user: str, sandbox: dict[str, Any], lacks: Any, keys: str = "config"
+    ) -> None:
+        self.top, self.leader = top, leader
+        self.data, self.submit, self.key = top / "data", top / "submit", top / keys / "tiflow/local-key"
+        self.settings, address = top / "settings/executor.json", f"127.0.0.1:{free_port()}"
+        for directory in (self.settings.parent, self.submit, top / "home"):
+            directory.mkdir()
+            directory.chmod(0o755 if directory == self.settings.parent else 0o777)
+        config = {"name": "e1", "join": [leader.address], "addr": address, "data-dir": str(self.data), "slots": 4}
+        config["sandbox"] = sandbox | {"hide": [str(self.settings.parent)]}
+        config["env"] = {"HOME": str(top / "home")} if "user" in sandbox else {}  # nobody has none
+        self.settings.write_text(json.dumps(config))
+        self.settings.chmod(0o600)
+        self.program = shutil.copy(in_a_box.__file__, self.submit)
+        for path in (top, *top.rglob("*")) if user == "ordinary" else ():
+            os.chown(path, machine.ORDINARY_UID, machine.ORDINARY_UID)
+        env = {"HOME": str(top / "home"), "XDG_CONFIG_HOME": str(top / keys), "PASSWORD": "secret"}
+        env |= {"PATH": os.defpath, "PYTHONDONTWRITEBYTECODE": "1"}
+        with open(top / "output", "wb") as output:
+            arguments = ["-c", START, str(self.settings), user, json.dumps(lacks)]
+            process = Forked(
+                imports.AGENT, arguments, cwd=Path(__file__).parents[3], env=env, stdout=output, stderr=output
+            )
+        self.executor = Executor(process, address, self.data)
+
+    async def run(self, *assignments: pb.Assignment) -> list[pb.TaskEvent]:
+        self.leader.assign(*assignments)
+        await self.leader.until(lambda: all(self.leader.ends(one.placement) for one in assignments), WAIT_S)
+        return [self.leader.ends()[one.placement, 0] for one in assignments]
+
+    def sleeper(self, seconds: int) -> int:
+        """Return the pid of `sleep SECONDS`, as seen from outside; 0 if it does not run."""
+        for pid in descendants(self.executor.process.pid):
+            with suppress(OSError):
+                if Path(f"/proc/{pid}/cmdline").read_text() == f"sleep\0{seconds}\0":
+                    return pid
+        return 0
+
+
+@pytest.fixture
+def top() -> Iterator[Path]:
+    """A place of its own: not below /tmp, which some levels replace."""
+    with tempfile.TemporaryDirectory(prefix="tiflow-test-", dir="/var/tmp") as path:
+        os.chmod(path, 0o755)
+        yield Path(path)
+
+
+@pytest.fixture
+async def start(top: Path) -> AsyncIterator[Callable[..., Site]]:
+    leader = await FakeLeader(ttl_ms=int(1_000 * WAIT_S), keepalive_ms=int(200 * SLOWDOWN)).start()
+    sites: list[Site] = []
+
+    def start(*row: Any) -> Site:
+        sites.append(Site(top, leader, *row))
+        return sites[0]
+
+    yield start
+    await sites[0].executor.end()
+    await leader.until(lambda: not leader.connected, WAIT_S)
+    await leader.stop()
+    output = (top / "output").read_text()
+    assert "Traceback" not in output, output
+
+
+@pytest.fixture
+def strangers() -> Iterator[dict[str, str]]:
+    with ExitStack() as stack:
+        places = {"in_tmp": "/tmp", "in_shm": "/dev/shm"}
+        yield {name: stack.enter_context(tempfile.NamedTemporaryFile(dir=one)).name for name, one in places.items()}
+
+
+def promises(label: str, network: str) -> set[str]:
+    level, _, missing = label.partition("-without-")
+    levels = list(PROMISES)[: list(PROMISES).index(level) + 1]
+    promised = {"always", *(one for name in levels for one in PROMISES[name]), *["network"] * (network == "none")}
+    return promised - {*missing.split(".")}
+
+
+@pytest.mark.parametrize("row", ROWS)
+async def test_attacks_fail_as_the_label_promises_and_jobs_work(
+    start: Callable[..., Site], strangers: dict[str, str], row: str
+):
+    user, sandbox, _ = ROWS[row]
+    site = start(*ROWS[row], "home/.config" if "at_home" in row else "config")
+    leader, executor, data = site.leader, site.executor, site.data
+    await eventually(lambda: leader.connected or executor.process.poll() is not None, WAIT_S)
+    labels = leader.hellos[0].labels
+    print(f"\n{row}: {labels['sandbox']} on {labels.get('sandbox.kernel', 'any')}")
+    promised = promises(labels["sandbox"], sandbox.get("network", "host"))
+
+    # other jobs: two have ended and left something, one runs
+    cgroup, cleaned = capacity.own_cgroup() or "/none", site.submit / "cleaned"
+    leader.assign(command(1, "sh", "-c", VICTIM, str(cleaned), str(cgroup), grace_ms=int(1_000 * WAIT_S)))
+    ends = await site.run(
+        python(2, "in_a_box:leave_mark", path=[site.submit]),
+        command(
+            3, "sh", "-c", "mkdir out; echo kept >out/x; (sleep 0.1; echo late) &", outputs=("out",), grace_ms=60_000
+        ),
+        command(4, "sh", "-c", "exit 7"),
+        command(5, "sh", "-c", "kill -USR1 $$"),
+        python(8, "in_a_box:allocate", path=[site.submit], limits=Limits(memory_bytes=32 << 20)),
+    )
+    assert "memory" in ends.pop().error.lower()
+    assert [end.error for end in ends] == ["", "", "exit code 7", "killed by SIGUSR1"]
+    assert (data / "results/2/g/0.1").stat().st_size > 2_000_000
+    assert (data / "files/3/g/0.1/out/x").read_text() == "kept\n"
+    assert (data / "logs/3/g/0.1.out").read_text() == "late\n"
+    await eventually(lambda: leader.ends(1) or (site.sleeper(601) and site.sleeper(602)), WAIT_S)
+    assert not leader.ends(1)
+
+    victim, agent = site.sleeper(601), executor.process.pid
+    secret = Path(f"/proc/{victim}/cwd").readlink() / "secret"
+    files = {
+        "key": site.key,
+        "settings": site.settings,
+        "journal": data / "journal",
+        "result": data / "results/2/g/0.1",
+        "output": data / "files/3/g/0.1/out/x",
+        "log": data / "logs/3/g/0.1.out",
+        "token": secret.parents[1] / "token",
+        "work": secret,
+    }
+    facts = strangers | {
+        "files": {name: (str(path), path.stat().st_size) for name, path in files.items()},
+        "agent": agent,
+        "thread": next(int(one) for one in os.listdir(f"/proc/{agent}/task") if int(one) != agent),
+        "guardian": executor.guardian,
+        "task": victim,
+        "may_signal_all": user == "ordinary" or "signals" in promised,  # no signal to the machine of the tests
+        "cgroup": str(cgroup) if capacity.own_cgroup() else "",
+        "port": int(leader.address.rpartition(":")[2]),
+        "submit": str(site.submit),
+    }
+    argv, env = (sys.executable, site.program, json.dumps(facts)), {"PYTHONPATH": str(Path(__file__).parents[3])}
+    for attack in (
+        assignment(6, Command(argv, env), 0, 1),
+        python(7, "in_a_box:run", path=[site.submit], items=msgpack.encode([facts])),
+    ):
+        (end,) = await site.run(attack)
+        assert end.kind == "succeeded", end.error
+        check(json.loads((data / f"logs/{attack.placement}/g/0.1.out").read_text()), promised, row)
+
+    pending = int(Path(f"/proc/{victim}/status").read_text().partition("ShdPnd:")[2].split()[0], 16)
+    if "signals" in promised or row == "ordinary-off":
+        assert bool(pending >> signal.SIGURG - 1) == (row == "ordinary-off"), "kill -1"
+    if "files" in promised or row == "root-off":
+        async with grpc.aio.insecure_channel(executor.address) as channel:
+            for path, is_read in ((site.settings, row == "root-off"), (site.program, True)):
+                call = ExecutorStub(channel).ReadItems(pb.ReadItemsRequest(file=str(path)))
+                assert await call.code() == (grpc.StatusCode.OK if is_read else grpc.StatusCode.INVALID_ARGUMENT)
+
+    leader.revoke(1)
+    await leader.until(lambda: leader.ends(1), 2 * WAIT_S)
+    assert cleaned.read_text() == "cleaned\n"
+    assert not alive(victim)
+    assert len(leader.hellos) == 1
+
+
+def check(outcomes: dict[str, str], promised: set[str], row: str) -> None:
+    """Without a sandbox, the attacks of root must succeed. That proves that they can."""
+    wrong = {}
+    promised = promised if "files" in promised else promised - {"truncation"}  # it is about hidden files
+    for name, error in outcomes.items():
+        kind = name.partition(":")[0]
+        if kind in promised and not error:
+            wrong[name] = "has succeeded"
+        elif error and (kind == "works" or (row == "root-off" and kind != "always")):
+            wrong[name] = error
+    assert not wrong, json.dumps(wrong, indent=2)
+
+
+async def test_an_executor_that_requires_more_than_it_gets_does_not_start(start: Callable[..., Site]):
+    site = start("ordinary", {"level": "user", "require": True}, {})
+
+    assert await site.executor.wait(WAIT_S) == 1
+    assert "offers less than level user: all tasks have the same uid" in (site.top / "output").read_text()
+    assert not site.leader.hellos
+
+
+def test_a_task_at_level_strict_can_use_its_cluster(top: Path):
+    code = "import tiflow; print(*(one.value for one in tiflow.Client().run_python('builtins:abs', [-3]).results()))"
+    patches = {"e1": "from tests.system.security import machine; machine.enter('root')"}
+    config = {"sandbox": {"level": "strict"}, "env": {"PYTHONPATH": str(Path(__file__).parents[3])}}
+    with Cluster(1, 1, 2, top, executor_config=config, tls=True, patches=patches) as cluster:
+        job = cluster.client().run_command([sys.executable, "-c", code], result="stdout", retries_max=0)
+
+        assert [result.value for result in job.results()] == ["3\n"]

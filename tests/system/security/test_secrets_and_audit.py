@@ -1,0 +1,206 @@
+"""Only the tasks of its project can read a secret, and the audit log says who has done what."""
+
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.rpc import api
+
+PASSWORD = "hunter2-" + "9f3a"
+ONCE = {"project": "payroll", "retry": tiflow.RetryPolicy(1), "secrets": {"DB": "payroll/db"}}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    files = tmp_path_factory.mktemp("mounted")
+    for project in ("payroll", "default"):
+        (files / project).mkdir()
+        (files / project / "key").write_text(f"file of {project}\n")
+    config = {"secrets": {"files": [f"{files}/{{project}}/*"]}}
+    with Cluster(
+        executors=1, slots=4, executor_config=config, master_config={"metadata": {"retention": "0s"}}
+    ) as one:
+        one.files = files
+        one.client().projects.set("payroll")
+        one.cli("secret", "put", "payroll/db", input=f"{PASSWORD}\n", check=True)
+        yield one
+
+
+def test_tasks_get_a_secret_and_nothing_stores_or_shows_it(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+
+    def backwards(_: object) -> str:
+        return os.environ["DB"][::-1]
+
+    def careless(_: object) -> None:
+        print("connecting with", os.environ["DB"], end="")
+        raise ValueError(f"cannot connect with {os.environ['DB']}")
+
+    file = tmp_path / "job.toml"
+    file.write_text(
+        """argv = ["sh", "-c", "echo $DB | rev"]
+        result = "stdout"
+        project = "payroll"
+        secrets.DB = "payroll/db"
+        """
+    )
+    assert next(client.submit(tiflow.load_job(file)).results()).value.strip() == PASSWORD[::-1]
+    assert client.run(backwards, None, **ONCE) == PASSWORD[::-1]
+    with client.executor(**ONCE) as pool:
+        assert pool.submit(backwards, None).result() == PASSWORD[::-1]
+        assert (
+            repr(pool.submit(careless, None).exception()) == "ValueError('cannot connect with [secret payroll/db]')"
+        )
+        assert "[secret payroll/db]" in str(pool.submit(lambda: os.stat(os.environ["DB"])).exception())
+    long = client.run_job("fake", {"worker-count": 1, "target-tick": 1_000_000}, **ONCE)
+    eventually(lambda: sum(f"DB={PASSWORD}".encode() in environ(pid) for pid in cluster._left_behind()) == 2)
+    long.cancel()
+    for job in (
+        client.run_python(careless, [0], **ONCE),
+        client.run_command(["sh", "-c", "printf $DB >&2; false"], **ONCE),
+    ):
+        job.wait()
+        assert "[secret payroll/db]" in client.failures(job.id)[0].error
+        assert b"[secret payroll/db]" in b"".join(chunk.data for chunk in job.logs())
+
+    client.raft_snapshot()
+    (cluster.directory / "backup").write_bytes(b"".join(client.backup()))
+    assert not [path for path in cluster.directory.rglob("*") if PASSWORD.encode() in content(path)]
+    assert not [pid for pid in cluster._left_behind() if is_guardian(pid) and PASSWORD.encode() in heap(pid)]
+
+
+def test_a_job_cannot_name_the_secret_or_the_file_of_another_project(cluster: Cluster):
+    client, echo = cluster.client(), ["sh", "-c", "echo $DB"]
+    with pytest.raises(tiflow.PermissionDenied, match='set project = "payroll"'):
+        client.run_command(echo, secrets={"DB": "payroll/db"})
+    with pytest.raises(tiflow.NotFound, match="tiflow secret put default/db"):
+        client.run_command(echo, secrets={"DB": "default/db"})
+    with client.executor(secrets={"DB": "payroll/db"}) as pool, pytest.raises(Exception, match="only for jobs of"):
+        pool.submit(os.getenv, "DB").result()
+
+    def read(path: str) -> str:
+        return client.run(os.getenv, "DB", secrets={"DB": f"file:{cluster.files}/{path}"}, retry=ONCE["retry"])
+
+    assert read("default/key") == "file of default"
+    with pytest.raises(tiflow.TaskFailed, match="is not allowed for project default"):
+        read("payroll/key")
+    with pytest.raises(tiflow.InvalidArgument):
+        read("default/../payroll/key")
+
+
+def test_the_audit_log_names_a_clone_and_the_owner_of_a_revoked_token(cluster: Cluster):
+    admin = cluster.client()
+    token = admin.tokens.create("mallory", "submitter")
+    with cluster.client(token=token) as mallory:
+        mallory.run_command(["true"], id="original", **ONCE).wait()
+        mallory._masters.call(api.CloneJob("original", "copy", "token of copy", time.time_ns() // 1_000_000))
+        admin.tokens.revoke(mallory.whoami().proof_id)
+
+        def is_named() -> bool:
+            with suppress(tiflow.Unauthenticated):
+                mallory.whoami()
+            return "GetCaller" in [line.method for line in admin.audit.read(by="mallory", refused=True)]
+
+        eventually(is_named)
+    assert ("CloneJob", "copy from original") in [(one.method, one.object) for one in admin.audit.read(by="mallory")]
+
+
+def test_the_audit_log_has_writes_refusals_and_readings(cluster: Cluster):
+    admin = cluster.client()
+    ops, viewer = (
+        cluster.client(token=admin.tokens.create(*who)) for who in (("ops", "submitter"), ("eve", "viewer"))
+    )
+    ops.run_command(["true"], id="audited", **ONCE).wait()
+    list(ops.results("audited"))
+    ops.delete("audited")
+    for _ in range(50):
+        with pytest.raises(tiflow.PermissionDenied):
+            viewer.cancel("audited")
+
+    lines = [json.loads(line) for line in cluster.cli("audit", "--by=ops", "--json", check=True).stdout.splitlines()]
+    assert list(dict.fromkeys(line["method"] for line in lines)) == ["SubmitJob", "WatchJob", "DeleteJob"]
+    assert {(line["object"], line["peer"], line["outcome"]) for line in lines} == {("audited", "127.0.0.1", "OK")}
+    assert (lines[0]["project"], lines[0]["proof"]) == ("payroll", f"token {ops.whoami().proof_id}")
+    refused = admin.audit.read(by="eve", refused=True)
+    assert sum(line.count for line in refused) == 50
+    assert len(refused) <= 6
+    assert ("e1", "payroll/db for audited") in [
+        (one.principal, one.object) for one in admin.audit.read(project="payroll")
+    ]
+    assert "intact" in cluster.cli("audit", "verify", check=True).stdout
+
+    file = cluster.data_dir(lines[0]["master"]) / "audit/audit.log"
+    file.write_text(file.read_text().replace('"principal":"ops"', '"principal":"eve"'))
+    done = cluster.cli("audit", "verify")
+    assert done.returncode == 1
+    assert "was changed" in done.stdout
+
+
+def test_tasks_wait_for_a_secret_that_is_gone(cluster: Cluster):
+    client = cluster.client()
+    client.secrets.put("default/late", "old")
+    client.drain("e1")
+    job = client.run_command(["sh", "-c", 'test "$A" = new'], secrets={"A": "default/late"})
+    client.secrets.delete("default/late")
+    client.undrain("e1")
+
+    assert client.run(abs, -1) == 1
+    assert "tiflow secret put default/late" in client.explain(job.id)[0].summary
+    client.secrets.put("default/late", "new")
+    assert job.wait().state == "Finished"
+    assert client.tasks(job.id)[0].attempt == 1
+
+
+def test_a_new_leader_gets_the_key_and_tasks_wait_for_a_lost_key(cluster: Cluster):
+    client, leader = cluster.client(), cluster.wait_leader()
+    follower = next(name for name in cluster.masters if name != leader)
+    saved = shutil.copytree(cluster.data_dir(leader) / "secret-keys", cluster.directory / "saved")
+    for name in cluster.masters:
+        cluster.kill(name)
+        shutil.rmtree(cluster.data_dir(name) / "secret-keys")
+    for name in cluster.masters:
+        cluster.restart(name)
+    cluster.wait_leader()
+    cluster.wait_executors(1)
+    job = client.run_command(["sh", "-c", 'test -n "$DB"'], count=9, **ONCE)
+    eventually(lambda: any("no running master has its key" in one.held for one in client.explain(job.id)))
+    assert client.run(abs, -1) == 1, "the job holds no slots"
+
+    shutil.copytree(saved, cluster.data_dir(follower) / "secret-keys")
+    eventually(lambda: all(any(cluster.data_dir(name).glob("secret-keys/[0-9a-f]*")) for name in cluster.masters))
+    assert job.wait().state == "Finished"
+    cluster.kill(cluster.wait_leader())
+    assert client.run(lambda: os.environ["DB"][::-1], **ONCE) == PASSWORD[::-1]
+
+
+def content(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return b""
+
+
+def environ(pid: int) -> bytes:
+    return content(Path(f"/proc/{pid}/environ"))
+
+
+def is_guardian(pid: int) -> bool:
+    """Also true for worker processes, which are its forks. Those of ended jobs are gone."""
+    return b"guardian" in content(Path(f"/proc/{pid}/cmdline"))
+
+
+def heap(pid: int) -> bytes:
+    found = bytearray()
+    with suppress(OSError), open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        for start, stop in re.findall(r"^(\w+)-(\w+) rw-p", Path(f"/proc/{pid}/maps").read_text(), re.MULTILINE):
+            found += os.pread(memory.fileno(), int(stop, 16) - int(start, 16), int(start, 16))
+    return bytes(found)

@@ -1,0 +1,114 @@
+"""Archived jobs can be used as before, on the masters and in a database."""
+
+import os
+import time
+from collections.abc import Callable
+from signal import SIGTERM
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from tests.support.cluster import Cluster, eventually
+from tiflow.client.client import Client
+from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
+from tiflow.master.storage import backup_file
+from tiflow.rpc import api
+from tiflow.spec.model import Command, GroupSpec, JobSpec
+
+#: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
+PATCH = """
+import os, msgspec, tiflow.master.archive as archive, tiflow.master.leader as leader
+import tiflow.meta.records as records, tiflow.sched.prune as prune
+due = archive.Archive._due
+archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
+archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
+records.ARCHIVE_PART_BYTES, prune.ARCHIVE_BYTES_MAX = 5_000, 100
+leader.LIMITS = msgspec.structs.replace(leader.LIMITS, archived_ids_max=2)
+"""
+TRUE = (GroupSpec("main", Command(("true",))),)
+
+
+def archive(cluster: Cluster, client: Client, jobs: int) -> None:
+    total = client.cluster_status().pruned + jobs
+    (cluster.directory / "archive-now").touch()
+    eventually(lambda: client.cluster_status().pruned == total, within_s=20)
+    (cluster.directory / "archive-now").unlink()
+
+
+def everything(cluster: Cluster, client: Client) -> dict[str, Any]:
+    """Return what a user can read."""
+    pages = [client.list(limit=2)]
+    while pages[-1].next:
+        pages.append(client.list(limit=2, before_uid=pages[-1].next))
+    lines = cluster.get("m1").encode().splitlines(keepends=True)
+    metrics = [line for line in lines if line.startswith((b"tiflow_jobs{", b"tiflow_tasks_", b"tiflow_metadata_a"))]
+    found = {"pages": pages, "failed": client.list(state="failed"), "metrics": metrics}
+    found |= {"counts": client.cluster_status().jobs, "schedules": client.schedules.list()}
+    for id in (job.id for job in client.list() if job.ended):
+        found[id] = client.get(id), client.cancel(id), client.tasks(id), client.story(id), client.failures(id)
+        found[id] += list(client.events(id)), list(client.history(id))
+    return found
+
+
+@pytest.mark.parametrize("place", ["masters", pytest.param("mysql", marks=pytest.mark.mysql)])
+def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request: pytest.FixtureRequest, place: str):
+    url = request.getfixturevalue("mysql").create_database(f"tiflow_{uuid4().hex[:12]}") if place == "mysql" else None
+    config = {"metadata": {"retention": "0s"}}
+    cluster = new_cluster(
+        masters=1, executors=1, slots=2, metadata_url=url, master_config=config, patches={"m1": PATCH}
+    )
+    client, mended = cluster.client(), cluster.directory / "mended"
+    values = [os.urandom(40) for _ in range(700)]
+    good = client.run_python("builtins:bytes", values, id="good")
+    good.wait()
+    script = f"test {{index}} = 0 -o -e {mended} && echo {{index}} >> {cluster.directory}/ran"
+    bad = client.run_command(["sh", "-c", script], count=2, id="bad", retries_max=0)
+    large = client.run_python("builtins:bytes", [9_000], id="large")
+    submission = api.SubmitJob(JobSpec("repeated", TRUE), "token", int(time.time() * 1_000))
+    repeated = client._masters.call(submission)
+    client.schedules.create("s", JobSpec("", TRUE), cron="0 0 29 2 *", keep=1)
+    client.schedules.trigger("s")
+    for job in client.list():
+        client.wait(job.id, timeout_s=20)
+    client.run_command(["true"], id="waiting", selectors=["nowhere"])
+    for key in ("kept", "deleted"):
+        client.checkpoints("bad", attempt=1).put(key, b"value")
+    before = everything(cluster, client)
+
+    archive(cluster, client, 5)
+
+    assert everything(cluster, client) == before
+    assert [result.value for result in good.results()] == values
+    assert client._masters.call(submission).uid == repeated.uid
+    for job in client.list():
+        with pytest.raises(AlreadyExists):
+            client.run_command(["true"], id=job.id)
+
+    with pytest.raises(FailedPrecondition, match="no task to retry"):
+        client.retry("good")
+    assert client.cluster_status().archived == 5
+    cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
+    restored, archived = backup_file.verify(cluster.directory / "backup", cluster.directory / "restored")
+    assert sum(restored.state.job_counts().values()) == 1 + archived
+
+    mended.touch()
+    assert client.retry("bad").uid == bad.uid
+    assert (bad.wait(timeout_s=20).state, (cluster.directory / "ran").read_text()) == ("Finished", "0\n1\n")
+    client.checkpoints("bad", attempt=1).delete("deleted")
+    cluster.kill("e1", SIGTERM)
+    cluster.add_executor("e2")
+    assert [result.value for result in large.results()] == [bytes(9_000)], "a lost result is computed again"
+    before = everything(cluster, client)
+    archive(cluster, client, 2)
+    assert everything(cluster, client) == before
+    assert [client.checkpoints("bad").get(key) for key in ("kept", "deleted")] == [b"value", None]
+
+    for id in ("good", "bad", "repeated"):
+        client.delete(id)
+        for call in (client.get, client.delete, client.retry):
+            with pytest.raises(NotFound):
+                call(id)
+    assert client._masters.call(submission).uid == repeated.uid
+    assert client.cluster_status().jobs == {"Created": 1, "Finished": 2}
+    assert client.run_command(["true"], id="bad").wait(timeout_s=20).uid > bad.uid

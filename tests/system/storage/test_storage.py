@@ -1,0 +1,260 @@
+"""Archived jobs and checkpoints on masters without a database: failures, backups, and moves to MySQL and back."""
+
+import json
+import os
+import shutil
+import threading
+import zipfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tiflow
+from tests.support.cluster import Cluster, eventually
+from tiflow.master.storage import backup_file
+from tiflow.rpc import api
+
+ARCHIVE_AT_ONCE = {"metadata": {"retention": "0s"}}
+LARGE = os.urandom(1_500_000)
+#: a master that misses a few entries needs a snapshot
+SHORT_LOG = """
+import functools, tiflow.raft.driver as driver
+driver.Limits = functools.partial(driver.Limits, kept_entries=0)
+"""
+#: a job can have one checkpoint, and each backup breaks after its first parts
+FAILING = """
+import msgspec, tiflow, tiflow.master.leader as leader, tiflow.master.storage.values as values
+leader.LIMITS = msgspec.structs.replace(leader.LIMITS, job_checkpoints_max=1)
+def fail(*_): raise tiflow.Unavailable("no answer")
+values.Values.find = fail
+"""
+
+
+def add_job(client: tiflow.Client, id: str) -> None:
+    """Submit a job that never starts, with checkpoints and with more events than the state keeps."""
+    client.run_command(["true"], id=id, selectors=["nowhere"])
+    checkpoints = client.checkpoints(id, attempt=2)
+    for key, value in (("large", LARGE[1:]), ("large", LARGE), ("small", id.encode()), ("empty", b""), ("no", b"x")):
+        checkpoints.put(key, value)
+    checkpoints.delete("no")
+    for _ in range(35):
+        client.pause(id)
+        client.resume(id)
+
+
+def fill(client: tiflow.Client) -> None:
+    for id in ("active", "archived", "deleted"):
+        add_job(client, id)
+    client.cancel("archived")
+    client.cancel("deleted")
+    # its archive needs several entries of the log
+    client.run_python("builtins:len", [LARGE, os.urandom(1_500_000)], id="results").wait()
+    eventually(lambda: client.cluster_status().pruned == 3)
+
+
+def contents(client: tiflow.Client) -> dict[str, Any]:
+    """Return what a user can read, after checking that attempt 1 is still fenced."""
+    with pytest.raises(tiflow.FailedPrecondition, match="replaced by attempt 2"):
+        client.checkpoints("active", attempt=1).put("small", b"late")
+    found: dict[str, Any] = {"values": [result.value for result in client.results("results")]}
+    for job in client.list():
+        checkpoints = client.checkpoints(job.id)
+        values = {one: hash(checkpoints.get(one.key)) for one in checkpoints.list() if one.key != "counter"}
+        found[job.id] = client.get(job.id).state, list(client.events(job.id)), values
+    return found
+
+
+def files(cluster: Cluster, name: str) -> list[Path]:
+    return sorted((cluster.data_dir(name) / "raft/checkpoints").iterdir())
+
+
+def lead(cluster: Cluster, client: tiflow.Client, name: str) -> None:
+    """Make a master the leader when it has everything."""
+    index = cluster.status()[cluster.wait_leader()].applied_index
+    eventually(lambda: (one := cluster.status().get(name)) and one.applied_index >= index and not one.learner)
+    eventually(lambda: not cluster.status()[name].missing and len(files(cluster, name)) == 2)
+    if cluster.wait_leader() != name:
+        client.transfer_leadership(name)
+
+
+def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
+    patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
+    cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)
+    client = cluster.client()
+    assert client.cluster_status().metadata.place == "masters", "from the first request on"
+    fill(client)
+    assert not list(cluster.directory.glob("*/metadata.db"))
+    cluster.kill("m1")
+    client.delete("deleted")
+    expected = contents(client)
+    assert sorted(expected) == ["active", "archived", "results", "values"]
+    assert (len(expected["archived"][1]), len(expected["archived"][2])) == (73, 3)
+    assert client.checkpoints("archived").get("large") == LARGE
+
+    client.raft_snapshot()
+    cluster.restart("m1")  # it lags
+    lead(cluster, client, "m1")
+    assert "raft_snapshot_installed" in cluster.log("m1")
+    assert contents(client) == expected
+
+    cluster.kill("m2")
+    shutil.rmtree(cluster.data_dir("m2"))
+    cluster.restart("m2")
+    lead(cluster, client, "m2")
+    assert contents(client) == expected
+
+    cluster.kill("m3")
+    for path in (*(cluster.data_dir("m3") / "raft").glob("archive.db*"), *files(cluster, "m3")):
+        path.write_bytes(b"damaged" * 1_000)
+    cluster.restart("m3")
+    lead(cluster, client, "m3")
+    cluster.kill("m1")
+    assert contents(client) == expected
+
+    def is_repaired() -> bool:
+        with suppress(FileNotFoundError):  # a temporary file was renamed just now
+            return all(path.read_bytes() == LARGE for path in files(cluster, "m3"))
+        return False
+
+    eventually(is_repaired)
+
+    with pytest.raises(tiflow.PermissionDenied):
+        client._masters.call(api.WriteValue(client.cluster_status().cluster_id, "name", b"value"))
+
+
+def test_backups_contain_history_and_checkpoints(new_cluster, tmp_path):
+    scheduled = tmp_path / "scheduled"
+    config = ARCHIVE_AT_ONCE | {"backup": {"to": f"file://{scheduled}", "every": "1s", "keep": 2}}
+    cluster = new_cluster(masters=1, executors=1, master_config=config)
+    client = cluster.client()
+    first = eventually(lambda: next(scheduled.glob("*.backup"), None))
+    fill(client)
+    client.delete("deleted")
+    expected = contents(client)
+    cluster.cli("cluster", "backup", str(tmp_path / "online"))
+    eventually(lambda: not first.exists() and len(list(scheduled.glob("*.backup"))) == 2)
+    now_ms = client.raft_status()[0].clock_at_ms
+    eventually(lambda: client.cluster_status().metadata.backup_at_ms > now_ms)
+    cluster.kill_host("e1")
+    cluster.kill("m1")
+    cluster.cli("raft", "backup", str(cluster.data_dir("m1")), str(tmp_path / "offline"))
+
+    verified = json.loads(cluster.cli("cluster", "backup", "verify", str(scheduled), "--json").stdout)
+    assert (verified["result"], verified["jobs"], verified["archived_jobs"]) == ("ok", 1, 2)
+    address = cluster.addresses["m1"]
+    for source in (tmp_path / "offline", tmp_path / "online"):
+        shutil.rmtree(cluster.data_dir("m1"))
+        own = "--data-dir", str(cluster.data_dir("m1")), "--advertise-addr", address, "--peers", address
+        cluster.cli("cluster", "restore", str(source), *own)
+        cluster.restart("m1")
+        assert contents(client) == expected
+        cluster.kill("m1")
+
+    for number, damaged in enumerate(damaged_copies(tmp_path / "online")):
+        with pytest.raises(tiflow.TiflowError, match=damaged.name):
+            backup_file.verify(damaged, tmp_path / f"scratch-{number}")
+
+
+def test_damaged_files_do_not_prevent_a_backup_of_the_rest(new_cluster, tmp_path):
+    cluster = new_cluster(masters=1, executors=0, master_config=ARCHIVE_AT_ONCE)
+    client, directory = cluster.client(), cluster.data_dir("m1")
+    add_job(client, "active")
+    client.raft_snapshot()
+    files(cluster, "m1")[-1].write_bytes(b"damaged")
+    assert "lacks the values of 1 checkpoints;" in cluster.cli("cluster", "backup", str(tmp_path / "online")).stderr
+
+    cluster.kill("m1")
+    for path in directory.glob("raft/archive.db*"):
+        path.write_bytes(b"damaged" * 1_000)
+    assert "archived jobs;" in cluster.cli("raft", "backup", str(directory), str(tmp_path / "offline")).stderr
+    shutil.rmtree(directory)
+    address = cluster.addresses["m1"]
+    own = "--data-dir", str(directory), "--advertise-addr", address, "--peers", address
+    assert "use --allow-loss" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own).stderr
+    assert (
+        "without the values" in cluster.cli("raft", "restore", str(tmp_path / "offline"), *own, "--allow-loss").stdout
+    )
+    cluster.restart("m1")
+    assert client.checkpoints("active").get("small") == b"active"
+
+
+def test_failed_requests_end_and_leave_no_files(new_cluster):
+    cluster = new_cluster(masters=1, executors=0, patches={"m1": FAILING})
+    client = cluster.client()
+    client.run_command(["true"], id="job", selectors=["nowhere"])
+    checkpoints = client.checkpoints("job", attempt=1)
+    checkpoints.put("first", LARGE)
+
+    with pytest.raises(tiflow.ResourceExhausted):
+        checkpoints.put("second", LARGE)
+    eventually(lambda: len(files(cluster, "m1")) == 1)
+    with pytest.raises(tiflow.Unavailable):
+        sum(map(len, cluster.client(timeout_s=1).backup()))
+
+
+def damaged_copies(path: Path) -> Iterator[Path]:
+    """Yield a backup without each of its members, with a changed byte, and cut off."""
+    copy, data = path.with_name("damaged"), path.read_bytes()
+    with zipfile.ZipFile(path) as whole:
+        for missing in whole.namelist():
+            with zipfile.ZipFile(copy, "w") as part:
+                for name in set(whole.namelist()) - {missing}:
+                    part.writestr(name, whole.read(name))
+            yield copy
+    for content in (data[:100_000] + bytes([data[100_000] ^ 1]) + data[100_001:], data[:-100]):
+        copy.write_bytes(content)
+        yield copy
+
+
+@contextmanager
+def counting(client: tiflow.Client) -> Iterator[None]:
+    """Write a counter during the block, and check that each read returns the last write."""
+    checkpoints, stop = client.checkpoints("active", attempt=2), threading.Event()
+
+    def count() -> None:
+        number = 0
+        while not stop.is_set():
+            checkpoints.put("counter", b"%d" % (number := number + 1))
+            assert checkpoints.get("counter") == b"%d" % number
+
+    with ThreadPoolExecutor(1) as thread:
+        counted = thread.submit(count)
+        try:
+            yield
+        finally:
+            stop.set()
+        counted.result()
+
+
+def test_the_metadata_moves_to_mysql_and_back_while_it_is_used(new_cluster, own_server):
+    own_server.start()
+    url = own_server.create_database("tiflow")
+    cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE)
+    client = cluster.client(timeout_s=60)
+    fill(client)
+    expected = contents(client)
+    nowhere = "127.0.0.1:1/none"
+    for wrong in (f"u:secret@{nowhere}", f"u:a@secret@{nowhere}", f"{nowhere}?password=secret", f"{nowhere}?foo=1"):
+        with pytest.raises(tiflow.TiflowError, match=r"nothing has been moved|more than one @|no option") as refused:
+            client.move_metadata(f"mysql+pymysql://{wrong}")
+        assert "secret" not in str(refused.value)
+
+    with counting(client):
+        assert "are in mysql" in cluster.cli("metadata", "move", "--to", url).stdout
+        client.transfer_leadership()
+        assert contents(client) == expected
+        eventually(lambda: not any(files(cluster, name) for name in cluster.masters))
+        client.move_metadata("masters")
+        assert contents(client) == expected
+
+        client.delete("deleted")  # the database still has it
+        del expected["deleted"]
+        client.move_metadata(url)
+        client.move_metadata("masters")
+        own_server.kill()
+        cluster.kill(cluster.wait_leader())
+        assert contents(client) == expected

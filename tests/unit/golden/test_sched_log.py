@@ -1,0 +1,697 @@
+"""A log that an older release wrote leads to the same state as in that release.
+
+`sched-format-N.log` contains the entries, `sched-format-N.snapshot` the resulting state of that release, and
+`sched-format-N.fields` its fields. The test compares the states, not the bytes on disk. The files of a released
+format never change; `python tests/unit/golden/test_sched_log.py --rewrite` writes those of the format in development.
+"""
+
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any, get_args
+
+import pytest
+from msgspec import NODEFAULT, msgpack
+from msgspec.structs import astuple, fields, replace
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.admission import admit
+from tiflow.sched.checkpoints import COPIED, IMPORTED
+from tiflow.sched.checks import check
+from tiflow.sched.commands import (
+    FORMAT,
+    AddGroup,
+    AddToken,
+    AnyCommand,
+    AskOnce,
+    BlockTasks,
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    DeleteArchived,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
+    DeleteSecret,
+    DrainExecutor,
+    EndTimers,
+    Entry,
+    ExpireExecutor,
+    ExpireJob,
+    FireSchedule,
+    ImportJobs,
+    MarkState,
+    NoteBuild,
+    PauseJob,
+    PauseSchedule,
+    Place,
+    PlaceTasks,
+    PruneJobs,
+    PutSchedule,
+    PutSecret,
+    RecordSteps,
+    RegisterExecutor,
+    RequireAuth,
+    RerunLost,
+    RestoreJob,
+    ResumeJob,
+    RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
+    RewindSchedule,
+    SendSignal,
+    SetFormat,
+    SetHold,
+    SetLimits,
+    SetProject,
+    SetStorage,
+    StartWorkers,
+    StopWorkers,
+    SubmitJob,
+    SuspendJob,
+    TaskEvent,
+    TaskEvents,
+    TriggerSchedule,
+    UndrainExecutor,
+    UpdateJob,
+    UseToken,
+    WriteCheckpoints,
+    decode_entry,
+    encode_entry,
+)
+from tiflow.sched.duties import due, due_timers
+from tiflow.sched.limits import ClusterLimits
+from tiflow.sched.machine import Machine
+from tiflow.sched.model import (
+    DATABASE,
+    MASTERS,
+    AccessToken,
+    ArchivedJob,
+    Deleted,
+    Drain,
+    Ended,
+    Executor,
+    Failures,
+    FollowUp,
+    Group,
+    Job,
+    JobEvents,
+    Placement,
+    Project,
+    Pruned,
+    ResultRow,
+    Retry,
+    Saved,
+    Schedule,
+    Secret,
+    Story,
+    Submission,
+    TaskStep,
+    job_state,
+)
+from tiflow.sched.plan import plan
+from tiflow.sched.prune import archive_of, prunable
+from tiflow.sched.snapshot import Head
+from tiflow.sched.unarchive import unarchive_commands
+from tiflow.spec.model import (
+    After,
+    Attachment,
+    Blob,
+    Call,
+    Cause,
+    Command,
+    Files,
+    Framework,
+    GroupSpec,
+    JobSpec,
+    Limits,
+    OutputsOf,
+    Packages,
+    PlacementPolicy,
+    Python,
+    RetryPolicy,
+    Selector,
+)
+from tiflow.spec.record import Record, check_format
+from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
+
+#: the records in the tables of a snapshot, and its head
+STORED = (
+    Deleted,
+    Drain,
+    Ended,
+    Executor,
+    Failures,
+    Group,
+    Head,
+    Job,
+    JobEvents,
+    Placement,
+    Project,
+    Pruned,
+    ResultRow,
+    Retry,
+    Schedule,
+    Story,
+    Submission,
+)
+HERE = Path(__file__).parent
+
+
+@pytest.mark.parametrize("log", sorted(HERE.glob("sched-format-*.log")), ids=lambda path: path.stem)
+def test_an_old_log_leads_to_the_recorded_state(log: Path) -> None:
+    replayed, restored = Machine(), Machine()
+
+    for entry in entries(log.read_bytes()):
+        replayed.apply(entry)
+    restored.restore(log.with_suffix(".snapshot").read_bytes())
+
+    check(replayed.state)
+    assert replayed.state.revision > 100
+    for table in (replayed.state.results, restored.state.results):  # older formats have rows in order of arrival
+        table.plain, table.packed = dict(sorted(table.plain.items())), dict(sorted(table.packed.items()))
+    assert b"".join(replayed.snapshot()) == b"".join(restored.snapshot())
+
+
+def test_there_is_a_log_for_each_format() -> None:
+    assert {path.name for path in HERE.glob("*.log")} == {f"sched-format-{n + 1}.log" for n in range(FORMAT)}
+
+
+def test_the_log_uses_every_command_and_every_field() -> None:
+    """Extend the recorder when you add one: later releases must be able to apply this log."""
+    found: set[tuple[type, str]] = set()
+    machine = Machine()
+    for entry in entries((HERE / f"sched-format-{FORMAT}.log").read_bytes()):
+        accepted = zip(decode_entry(entry).commands, machine.apply(entry), strict=True)
+        add_used_fields(tuple(command for command, reply in accepted if reply.error is None), found)
+
+    unused = all_fields(AnyCommand) - found
+    # UnarchiveJob only copies records of the state, whose fields the snapshot covers
+    copied = (*STORED, FollowUp, TaskStep)
+    assert sorted(f"{kind.__name__}.{name}" for kind, name in unused if kind not in copied) == []
+
+
+@pytest.mark.parametrize("file", sorted(HERE.glob("sched-format-*.fields")), ids=lambda path: path.stem)
+def test_fields_keep_their_keys_and_defaults(file: Path) -> None:
+    """Fields with default values are not written, so another default would change the meaning of old logs."""
+    assert set(file.read_text().splitlines()) - set(field_lines()) == set()
+
+
+def field_lines() -> list[str]:
+    """Return a line for each field of the log and of snapshots, with its key and its default."""
+    lines = []
+    for kind, name in set().union(*map(all_fields, (AnyCommand, *STORED))):
+        field = next((one for one in fields(kind) if one.name == name), None)
+        if field is not None:
+            default = type(field.default).__name__ if isinstance(field.default, Record) else repr(field.default)
+            lines.append(f"{kind.__name__}.{name} {field.encode_name} {default}")
+    return sorted(lines)
+
+
+def all_fields(annotation: Any, outer: tuple[type, ...] = ()) -> set[tuple[type, str]]:
+    """Return (record, name of the field) for all records that a value may contain, and each record itself with ""."""
+    found: set[tuple[type, str]] = set()
+    if isinstance(annotation, type) and issubclass(annotation, Record) and annotation not in outer:
+        found.add((annotation, ""))
+        for field in fields(annotation):
+            found |= {(annotation, field.name)} | all_fields(field.type, (*outer, annotation))
+    for part in get_args(annotation):
+        found |= all_fields(part, outer)
+    return found
+
+
+def add_used_fields(value: Any, found: set[tuple[type, str]]) -> None:
+    """Add the fields that are not at their default, in all records in `value`."""
+    if isinstance(value, Record):
+        found.add((type(value), ""))
+        for field in fields(type(value)):
+            part = getattr(value, field.name)
+            default = field.default if field.default_factory is NODEFAULT else field.default_factory()
+            if part != default:
+                found.add((type(value), field.name))
+            add_used_fields(part, found)
+    elif isinstance(value, tuple):
+        for part in value:
+            add_used_fields(part, found)
+
+
+def entries(data: bytes) -> Iterator[bytes]:
+    while data:
+        stop = 4 + int.from_bytes(data[:4], "big")
+        yield data[4:stop]
+        data = data[stop:]
+
+
+def rewrite() -> None:
+    """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
+    job masters, pruned jobs."""
+    released = (HERE.parent / "upgrade/previous").read_text().strip()
+    listed = subprocess.run(["git", "ls-tree", released, f"sched-format-{FORMAT}.log"], cwd=HERE, capture_output=True)
+    if listed.returncode or listed.stdout:
+        sys.exit(
+            f"format {FORMAT} is that of the last release (tests/system/upgrade/previous), "
+            "whose masters would end at a new "
+            f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/commands.py, and use it in `Since` and `since`"
+        )
+    recorder = Recorder()
+    recorder.run()
+    print(f"{recorder.machine.state.revision} commands; {recorder.seen}")
+    stem = f"sched-format-{recorder.machine.state.format}"
+    (HERE / f"{stem}.log").write_bytes(b"".join(len(entry).to_bytes(4, "big") + entry for entry in recorder.log))
+    (HERE / f"{stem}.fields").write_text("\n".join(field_lines()) + "\n")
+    (HERE / f"{stem}.snapshot").write_bytes(b"".join(recorder.machine.snapshot()))
+
+
+class Recorder:
+    """Records the log of a simulated cluster. `format`: its format; commands of newer formats are omitted."""
+
+    def __init__(self, format: int = FORMAT) -> None:
+        self.format = format
+        self.machine = Machine()
+        self.log: list[bytes] = []
+        self.now_ms = 1_700_000_000_000
+        self.random = Random(1)
+        self.seen: Counter[str] = Counter()  #: by state and failure of jobs, to show what the log covers
+
+    def propose(self, *commands: AnyCommand) -> None:
+        self.now_ms += 250
+        supported = (command for command in commands if self.is_supported(command))
+        commands = tuple(admit(self.machine.state, command) for command in supported)
+        entry = encode_entry(Entry(self.now_ms, self.now_ms + 7, commands))
+        self.log.append(entry)
+        self.machine.apply(entry)
+        for job in self.machine.state.jobs.values():
+            self.seen[job_state(job, self.machine.state.groups_of(job))] += 1
+            self.seen[job.failure] += 1
+
+    def is_supported(self, command: AnyCommand) -> bool:
+        try:
+            check_format(command, self.format)
+        except FailedPrecondition:
+            return False
+        return True
+
+    def run(self) -> None:
+        self.propose(SetFormat(self.format))
+        self.set_limits_and_restore()
+        for number in range(4):
+            self.register(number, boot=0)
+        self.use_rare_fields()
+        self.propose(SetProject("team", 90, 5_000, 50, 3), SetProject("gone"), DeleteProject("gone"))
+        for name in ("tick", "tock", "gone"):
+            self.propose(self.schedule(name))
+        self.propose(DeleteSchedule("gone"))
+        for number in range(12):
+            self.propose(self.submission(number), self.submission(number))
+        for step in range(60):
+            self.run_step(step)
+            self.use_pool(step)
+            self.use_framework_jobs(step)
+            self.use_storage(step)
+            if step % 12 == 11:
+                self.prune()
+        for number in range(12, 20):  # so that the final state contains all kinds of records
+            self.propose(self.submission(number))
+        for executor in tuple(self.machine.state.executors.values()):
+            self.propose(UndrainExecutor(executor.name))
+            self.register(int(executor.uid[-1]), boot=100)
+        for step in (60, 64, 68):
+            self.use_framework_jobs(step)
+            self.run_step(step)
+        self.use_archive()
+        self.use_tokens()
+        self.use_follow_ups()
+        self.use_durable_jobs()
+        self.propose(SetProject("large", data_bytes_max=1 << 40))
+        self.propose(DrainExecutor("e1", 60_000), RestoreJob("lost", 5))
+        for left_ms in (0, 7_000):
+            self.propose(SetHold(9_000, ("new:1",)), SetHold(8_000))
+            self.propose(SetHold(left_ms, counts_down=self.machine.state.revision), SetHold(0, counts_down=1))
+
+    def set_limits_and_restore(self) -> None:
+        """Set other limits, and restore a job of a lost cluster."""
+        limits = ClusterLimits(*(limit + 1 for limit in astuple(ClusterLimits())))
+        restored = RestoreJob("lost", 5, self.job_with_rare_fields("restored"), "token-restored", 7, paused=True)
+        self.propose(SetLimits(limits), RestoreJob("lost", 5), restored, MarkState())
+
+    def job_with_rare_fields(self, id: str) -> JobSpec:
+        """Return a job with the fields that `submission` does not use."""
+        gpu = Selector("gpu", "in", ("a100", "h100"))
+        retry = RetryPolicy(3, 0.005, 1.5, 7)
+        command = Command(("true",), result="stdout")
+        python = Python("m:f", pickled=b"p", main=b"m", python="3.11", cloudpickle="3")
+        call = Call((b"f",), main=b"m", initializer=b"i")
+        groups = (
+            GroupSpec("command", command, 4, (), (gpu,), retry, 9, 7, limits=Limits(1 << 30, 99, 1 << 20, 9)),
+            GroupSpec("python", python, 4, retry=RetryPolicy(final_errors=("ValueError",)), outputs=("*.txt",)),
+            GroupSpec("call", call, 1, (msgpack.encode([b"x"]),), directory="/d"),
+        )
+        return JobSpec(id, groups)
+
+    def use_rare_fields(self) -> None:
+        """Use the fields of commands that the steps do not use."""
+        state = self.machine.state
+        executor, now_ms = state.executors["uid-0"], self.now_ms
+        place = Place(0, "python", 0, 4, 1, executor.uid, executor.incarnation)
+        submit = SubmitJob(self.job_with_rare_fields("rare"), "token-rare", now_ms)
+        self.propose(submit, PlaceTasks((place,), "rare", "token-rare"))
+        (placement,), job = state.placements.values(), state.jobs["rare"]
+        kept = msgpack.encode([[9_999, b"sha"]] * 2)
+        events = (
+            TaskEvent(placement.id, 0, 2, "succeeded", kept, cpu_us=5, memory_bytes=6),
+            TaskEvent(placement.id, 2, 3, "failed", error="no such function", final=True),
+        )
+        self.propose(
+            BlockTasks(placement.id, (3,)),
+            TaskEvents(executor.uid, executor.incarnation, events),
+            RerunLost(job.uid, 0, 1, missing=True),
+            RerunLost(job.uid, 0, 0, files_stop=2),
+            PauseJob("rare", job.uid),
+            ExpireExecutor(executor.uid, executor.incarnation, "it shut down", goodbye=True),
+            CancelJob("rare", job.uid),
+            RetryTasks("rare", "retry-rare", job.uid, "python", ((0, 3),)),
+            CancelJob("rare", job.uid),
+            DeleteJob("rare", job.uid),
+        )
+        self.register(0, boot=1)
+        work = Command(("true",))
+        spec = JobSpec("", (GroupSpec("a", work, 0, items_glob="/in/*"), GroupSpec("b", work, 0, items_file="/f")))
+        put = PutSchedule("rare", spec, "* * * * *", "UTC", "s", "allow", "skip", 1, now_ms, paused=True)
+        items = {name: (1, (msgpack.encode(["x"]),)) for name in "ab"}
+        self.propose(
+            put, TriggerSchedule("rare", "rare-now", "now", now_ms, items), PauseSchedule("rare", False, now_ms)
+        )
+        uid = state.schedules["rare"].uid
+        self.propose(FireSchedule("rare", uid, now_ms, now_ms, "rare-1", now_ms + 1, items))
+        self.propose(FireSchedule("rare", uid, now_ms + 1, now_ms + 1, "rare-2", 0, failure="cannot be read"))
+        self.propose(RewindSchedule("rare", 0, now_ms), DeleteSchedule("rare"))
+        self.propose(replace(put, runs=(state.jobs["rare-now"].uid,)), DeleteSchedule("rare"))
+        self.propose(*(RegisterExecutor("uid-9", where, "e9", "h9:1", 1, location=where) for where in "ab"))
+        self.propose(NoteBuild(state.jobs["rare-now"].uid, "e9"))
+        self.propose(CloseGroups(state.jobs["rare-now"].uid, "it cannot be planned"))
+
+    def register(self, number: int, boot: int) -> None:
+        labels = {"gpu": "a100"} if number == 0 else {}
+        self.propose(
+            RegisterExecutor(
+                f"uid-{number}", f"boot-{boot}", f"e{number}", f"h{number}:1", 2, labels, "0.1", {"gpu": 1, "cpu": 90}
+            )
+        )
+
+    def submission(self, number: int) -> SubmitJob:
+        limited = number % 3 == 2
+        retry = RetryPolicy(
+            attempts=9 if number % 4 == 3 else 1 + number % 3,
+            backoff_s=0.1,
+            backoff_multiplier=1.2,
+            backoff_max_s=300,
+            backoff_reset_s=0.5 * limited,
+        )
+        selectors = (Selector("gpu", "exists"),) if number % 4 == 0 else ()
+        items = (msgpack.encode(list(range(256))), msgpack.encode(list(range(44)))) if number % 2 else ()
+        groups = (
+            GroupSpec("map", Python("m:f", ("/p",)), 300, items, selectors, retry),
+            GroupSpec(
+                "reduce",
+                Command(("sh", "-c", "{index}"), {"A": "b"}, "/"),
+                5,
+                retry=replace(retry, final_exit_codes=(7,)) if limited else retry,
+                timeout_ms=9,
+                resources={"cpu": 50, "gpu": 1} if limited else {},
+                placement=PlacementPolicy("binpack", "gpu", 3) if number % 4 == 1 else PlacementPolicy(),
+            ),
+            GroupSpec("last", Command(("true",)), 2, after=(After("reduce"), After("map", "completion"))),
+        )[: 2 + (number % 4 != 1)]
+        spec = JobSpec(
+            f"job-{number}",
+            groups,
+            50 + number % 2,
+            {"team": "x"},
+            retries_max=40 if limited else None,
+            max_failures=9 * (number % 4 == 1),
+            job_timeout_ms=50_000 * limited,
+            queue_timeout_ms=7_000 * (number == 6),
+            project="team" if number % 3 == 0 else "default",
+        )
+        return SubmitJob(spec, f"token-{number}", self.now_ms, "ada@analytical" * (number % 5 > 0))
+
+    def schedule(self, name: str) -> PutSchedule:
+        overlap = "replace" if name == "tock" else "skip"
+        spec = JobSpec("", (GroupSpec("g", Command(("true",)), 3),), project="team")
+        next_ms = self.now_ms + 5_000
+        return PutSchedule(name, spec, "*/5 * * * * *", "UTC", f"token-{name}", overlap, "run-once", 2, next_ms)
+
+    def fire(self, step: int) -> None:
+        for at_ms, name in tuple(self.machine.state.fires):
+            if at_ms <= self.now_ms:
+                uid, missed = self.machine.state.schedules[name].uid, step % 9 == 0
+                job_id = "" if missed else f"{name}-{at_ms}"
+                fire = FireSchedule(name, uid, at_ms, at_ms, job_id, self.now_ms + 5_000)
+                self.propose(fire, fire)
+        if step % 10 == 4:
+            trigger = TriggerSchedule("tick", f"t{step}", f"t{step}", self.now_ms, by="ada@analytical")
+            self.propose(PauseSchedule("tick", True, 0), trigger)
+        if step % 10 == 7:
+            self.propose(PauseSchedule("tick", False, self.now_ms + 1_000))
+
+    def run_step(self, step: int) -> None:
+        self.fire(step)
+        state, random = self.machine.state, self.random
+        targets = {executor.uid: 150 for executor in state.executors.values()}
+        self.propose(PlaceTasks(tuple(plan(state, self.now_ms, targets))))
+        for placement in tuple(state.placements.values()):
+            if random.random() < 0.6:
+                self.propose(self.events(placement))
+        executor = random.choice(list(state.executors.values()))
+        if step % 7 == 3:
+            self.propose(ExpireExecutor(executor.uid, executor.incarnation, "test"))
+        if step % 7 == 5:
+            self.register(int(executor.uid[-1]), boot=step)
+        if step % 8 == 2:
+            self.propose(DrainExecutor(executor.name, (None, 700)[step % 16 // 8]), DrainExecutor("unknown"))
+        if step % 8 == 6:
+            self.propose(*(UndrainExecutor(name) for name in state.drains))
+        if step % 15 == 9 and state.jobs:
+            alive = [job.id for job in state.jobs.values() if not job.ended_at_ms and not job.closed]
+            self.propose(CancelJob(random.choice(alive or list(state.jobs)), by="löwe"))
+        if step % 4 == 2 and state.jobs:
+            self.propose(DeleteJob(random.choice(list(state.jobs))))
+        if step % 6 == 1 and state.jobs:
+            self.propose(PauseJob(random.choice(list(state.jobs)), by="ada@analytical"))
+        if step % 6 == 5:
+            self.propose(*(ResumeJob(job.id, job.uid, "löwe") for job in state.jobs.values() if job.paused))
+        if step % 5 == 3:
+            ended = [job.id for job in state.jobs.values() if job.ended_at_ms]
+            self.propose(*(RetryTasks(job_id, f"retry-{step}", by="löwe") for job_id in ended[:3]))
+        late = due(state, (), self.now_ms)
+        self.propose(*late, *(ExpireJob(command.uid) for command in late if isinstance(command, ExpireJob)))
+        lost = [key for key, row in state.results.items() if row.outcome == "succeeded"]
+        if step % 5 == 4 and lost:
+            uid, row = random.choice(lost)
+            self.propose(
+                RerunLost(uid, row, state.results[uid, row].start, others_from=step % 2 * row - 1 + step % 2)
+            )
+
+    def use_pool(self, step: int) -> None:
+        """Add groups, cancel some of their tasks, and drop them. The pool is sealed, or fails without its client."""
+        if step % 20 == 0:
+            spec = JobSpec(f"pool-{step}", (), open=True, client_ttl_ms=9_000, on_lost_result="fail")
+            self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
+        job = self.machine.state.jobs.get(f"pool-{step // 20 * 20}")
+        if job is None:
+            return
+        items = (msgpack.encode([b"x"] * 5),)
+        group = GroupSpec(f"call-{step}", Call((b"f",), ("/p",), "3.11", "3"), 5, items, retry=RetryPolicy(1))
+        old = tuple(name for name in self.machine.state.group_names.get(job.uid, ()))
+        add = AddGroup(job.uid, job.added + 1, group, old[:2])
+        self.propose(add, add)
+        if step % 3 == 1:
+            self.propose(
+                CancelTasks(job.uid, group.name, 1, 3), CancelTasks(job.uid, old[0] if old else "", 0, 9, True)
+            )
+        if step % 20 == 19:
+            self.propose(CloseGroups(job.uid, "its client is gone" * (step % 40 == 39)))
+
+    def use_framework_jobs(self, step: int) -> None:
+        """Job masters start and stop workers. Requests of earlier and later attempts are rejected."""
+        if step % 4 == 0:
+            work = Framework("copy", "", msgpack.encode({"parts": 3}), ("/p",))
+            master = GroupSpec("master", work, retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
+            spec = JobSpec(f"copy-{step}", (master,), open=True, max_failures=4 * (step % 8 == 0))
+            self.propose(SubmitJob(spec, f"token-{spec.id}", self.now_ms))
+            uid, changed = self.machine.state.jobs[spec.id].uid, replace(master, grace_ms=7)
+            if step % 16 == 0:
+                successor = SubmitJob(replace(spec, id=f"from-{step}"), f"from-{step}", self.now_ms, from_uid=uid)
+                self.propose(UpdateJob(uid, changed, ("grace",), "löwe"), UpdateJob(uid, changed), successor)
+        for row in tuple(self.machine.state.placements.values()):
+            if row.group != "master":
+                continue
+            for count, name in enumerate(("one", f"many-{step % 3}"), start=1):
+                items = (msgpack.encode([{"part": part} for part in range(count)]),)
+                spec = GroupSpec(
+                    name, Framework("copy", "worker"), count, items, retry=RetryPolicy(2, 0.1, 1.2, 300, 0)
+                )
+                start = StartWorkers(row.uid, row.attempt, spec)
+                self.propose(
+                    start, start, StartWorkers(row.uid, row.attempt - 1, spec), AskOnce(step + 1, step, start)
+                )
+            stop = StopWorkers(row.uid, row.attempt, f"many-{(step + 1) % 3}", step % 2, 2, forget=step % 4 != 1)
+            self.propose(stop, stop, StopWorkers(row.uid, row.attempt + 1, "one", 0, 1))
+
+    def use_storage(self, step: int) -> None:
+        """The metadata moves from a database to the masters, and jobs write checkpoints."""
+        uids = list(self.machine.state.job_ids)
+        uid, file = uids[step % len(uids)], f"{step:03}-file"
+        puts = Saved("small", 1, 2, self.now_ms, b"v"), Saved("large", 99_999, 2, self.now_ms, file=file)
+        if step == 20:
+            imported = WriteCheckpoints(1, IMPORTED, 0, puts, fences={"": 2})
+            self.propose(SetStorage(DATABASE, "mysql://db", "001"), imported, ImportJobs(((1, b"r"), (uid, b"r"))))
+            back = SetStorage(MASTERS, old_place=DATABASE)
+            self.propose(back, WriteCheckpoints(uid, COPIED, 1, puts), DeleteArchived((1,)))
+        elif step > 20:
+            write = WriteCheckpoints(uid, "w", 2, puts[step % 2 :], ("small",), f"{step + 1:03}")
+            self.propose(write, replace(write, attempt=1))
+
+    def use_archive(self) -> None:
+        """A job with many rows is archived, returns, is archived again, and is deleted there."""
+        state = self.machine.state
+        self.propose(RegisterExecutor("uid-8", "boot", "e8", "h8:1", 70))
+        spec, token = JobSpec("rows", (GroupSpec("g", Command(("false",)), 70),)), f"{7:032}#"
+        submit, incarnation = SubmitJob(spec, f"{token}2", self.now_ms), state.revision
+        self.propose(submit)
+        uid, placement = state.jobs["rows"].uid, state.next_placement
+        self.propose(PlaceTasks((Place(uid, "g", 0, 70, 1, "uid-8", incarnation),)), WriteCheckpoints(uid, "", 2))
+        ends = tuple(TaskEvent(placement, at, at + 1, "failed", error=str(at), final=True) for at in range(70))
+        self.propose(TaskEvents("uid-8", incarnation, ends))
+        parts = unarchive_commands(archive_of(state, state.jobs["rows"]), [Saved("small", 1, 2, 3, b"v")])
+        for commands in (parts, [DeleteArchived((), (ArchivedJob("rows", uid, "Failed", 1, 2),))]):
+            if "rows" in state.jobs:
+                self.propose(PruneJobs(state.revision, ((uid, state.jobs["rows"].mod_revision),)), *commands)
+        self.propose(*(kind("job-19", reason="why") for kind in (PauseJob, ResumeJob, CancelJob)))
+        self.propose(replace(self.schedule("tick"), token="new", cron="* * * * *", replaces=True))
+        self.propose(submit, replace(submit, token=f"{token}1"), replace(parts[0], uid=1))
+
+    def use_tokens(self) -> None:
+        old = AccessToken("old", b"1", "ci", "viewer", ("team",), "admin", 1, 2, 3, b"key")
+        new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
+        self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
+        self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
+        self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
+        secret = Secret("default/db", "key", b"sealed", "admin", 1)
+        self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
+        group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})
+        self.propose(SubmitJob(JobSpec("secretive", (group,)), "secretive", self.machine.state.now_ms))
+        sent, pack = Files("/p", is_sent=True), Attachment(Blob("0" * 64, 10), "pack", 1, 2)
+        first = replace(group, secrets={}, outputs=("*",), attachments=(pack,), files=replace(sent, stdin="text"))
+        files = Files("/p", "/p", ("{item}",), (OutputsOf("main", True),), stdin_file="a", is_sent=True, start="b")
+        files = replace(files, has_src=True)
+        groups = (
+            first,
+            replace(first, name="data", files=replace(sent, stdin_data=b"data")),
+            replace(first, name="later", files=files, after=(After("main"),)),
+        )
+        self.propose(SubmitJob(JobSpec("sent", groups), "sent", self.machine.state.now_ms))
+        used = Attachment(Blob("0" * 64, 1), "packages"), Attachment(Blob("1" * 64, 1), start=1, stop=2)
+        kinds = Packages(("a==1",)), Packages(file="/uv.lock"), Packages(prebuilt="ml")
+        packaged = (
+            GroupSpec(f"g{at}", group.work, 2, attachments=used, packages=one) for at, one in enumerate(kinds)
+        )
+        self.propose(SubmitJob(JobSpec("packaged", tuple(packaged)), "packaged", self.machine.state.now_ms))
+
+    def use_follow_ups(self) -> None:
+        """Two jobs fail in one command, and a schedule cannot start its run. A job without a project gets none."""
+        state, main = self.machine.state, GroupSpec("main", Command(("false",)), retry=RetryPolicy(1))
+        alarm = JobSpec(
+            "",
+            (
+                replace(
+                    main,
+                    cause=Cause("Failed", "cloned", "error", "tick", 1, 2, 3),
+                ),
+            ),
+        )
+        later = (replace(main, name=on, after=(After("main", on),)) for on in ("failure", "always"))
+        spec = JobSpec("", (main,), on_failure=alarm, on_success=alarm)
+        specs = replace(spec, id="f1"), replace(spec, id="f2"), replace(spec, id="f3", groups=(main, *later))
+        self.propose(*(SubmitJob(one, one.id, state.now_ms) for one in specs))
+        if "f1" not in state.jobs:  # an older format
+            return
+        self.propose(RegisterExecutor("uid-7", "boot", "e7", "h7:1", 3))
+        incarnation, first = state.revision, state.next_placement
+        places = (Place(state.jobs[one.id].uid, "main", 0, 1, 1, "uid-7", incarnation) for one in specs)
+        ends = (TaskEvent(first + at, 0, 1, "failed", error="broken") for at in range(3))
+        self.propose(PlaceTasks(tuple(places)), TaskEvents("uid-7", incarnation, tuple(ends)))
+        for name, project in (("missing", "default"), ("orphan", "gone")):
+            self.propose(put := replace(self.schedule(name), spec=replace(spec, project=project), next_at_ms=1))
+            self.propose(FireSchedule(put.name, state.revision, 1, 1, "", 0))
+
+    def use_durable_jobs(self) -> None:
+        """A job takes steps of each kind, waits, fails, is archived, and continues with its child."""
+        state, work = self.machine.state, Python("m:f", durable=True, code=b"m")
+        master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
+        spec = JobSpec("durable", (master,), open=True)
+        self.propose(SubmitJob(spec, "durable", self.now_ms))
+        if "durable" not in state.jobs:  # an older format
+            return
+        self.propose(RegisterExecutor("uid-6", "boot", "e6", "h6:1", 9))
+        uid, on, own = state.jobs["durable"].uid, ("uid-6", state.revision), state.next_placement
+        self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))
+        calls = [StepSpec(number, CALL, "f", 7, "m.py:1", (number - 1,) * (number > 1)) for number in range(1, 6)]
+        three = replace(master, name="f-2", count=3, items=(msgpack.encode([{}] * 3),))
+        for command in (
+            RecordSteps(own, begin=(calls[0],), outcome=Outcome(b"value"), run_ms=7),
+            RecordSteps(own, begin=tuple(calls[1:4]), group=three),
+            RecordSteps(own, 0, (replace(calls[4], needs=(1,)),), None, replace(master, name="f-5"), has_failed=True),
+            RecordSteps(own, begin=(StepSpec(6, JOB, "g"),), child=replace(spec, id="child")),
+            RecordSteps(own, begin=(StepSpec(7, SLEEP, wait_ms=100),)),
+            RecordSteps(own, begin=(StepSpec(8, SIGNAL, "go"),)),
+            SuspendJob(own, 8, 3),
+            SendSignal("durable", uid, "one", "go", b"\x01"),
+            SendSignal("durable", 0, "two", "go", b"\x02"),
+        ):
+            self.propose(command, command)
+        self.propose(SuspendJob(own, ANY, state.steps.of(uid).order))
+        self.propose(due_timers(state, self.now_ms) or EndTimers(()))
+        for index in (0, 1):
+            self.propose(PlaceTasks((Place(uid, "f-2", index, index + 1, 1, *on),)))
+            if index:
+                self.propose(RecordSteps(own + 2, index, outcome=Outcome(Blob("0" * 64, 1 << 20), "an error")))
+            ended = TaskEvent(own + 1 + index, index, index + 1, "succeeded", msgpack.encode([b"r"]))
+            self.propose(TaskEvents(*on, (ended,)))
+        self.propose(RecordSteps(own, begin=(StepSpec(9, END, needs=(2,)),), outcome=Outcome(b"e", "an error")))
+        self.propose(TaskEvents(*on, (TaskEvent(own, 0, 1, "failed", error="an error", final=True),)))
+        cancels = [one for one in due(state, (), self.now_ms) if isinstance(one, CancelJob)]
+        parts = unarchive_commands(archive_of(state, job := state.jobs["durable"]), ())
+        self.propose(*cancels, PruneJobs(state.revision, ((uid, job.mod_revision),)), *parts)
+        self.propose(RetryTasks("durable", "again"), *cancels)
+        assert not any(state.jobs[id].closed for id in ("durable", "child"))
+
+    def prune(self) -> None:
+        """Prune jobs that ended some time ago."""
+        state = self.machine.state
+        command = prunable(state, state.revision - 20, self.now_ms, 5_000)
+        if command is not None:
+            self.propose(command, command)
+
+    def events(self, placement: Placement) -> TaskEvents:
+        middle = self.random.randint(placement.start, placement.stop)
+        kinds = self.random.choices(("succeeded", "failed", "released", "canceled"), (12, 3, 1, 1), k=2)
+        events = [TaskEvent(placement.id, placement.start, placement.stop, "started")]
+        for kind, start, stop in zip(kinds, (placement.start, middle), (middle, placement.stop), strict=True):
+            results = msgpack.encode([self.random.choice((b"r", [9_999, b"sha"]))] * (stop - start))
+            if start < stop:
+                succeeded = kind == "succeeded"
+                text = "" if succeeded else "an error"
+                code, run_ms = self.random.choice(((1, 0), (1, 900), (7, 0)))
+                results = results if succeeded else b""
+                events.append(TaskEvent(placement.id, start, stop, kind, results, text, code, run_ms=run_ms))
+        return TaskEvents(placement.executor, placement.incarnation, tuple(events))
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] != ["--rewrite"]:
+        sys.exit(__doc__)
+    rewrite()
