@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.system.deploy.tools import ENGINE, run, tool
+from tiflow.cli.main import main
 
 COMPOSE = ENGINE / "docker-compose"
 CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3), "3m3e_with_tls": (3, 3)}
@@ -40,6 +41,24 @@ def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
     assert len(set(published)) == len(published) == 2 * len(masters)
     data = {mounts(services[master])["/tmp/df/master"] for master in masters}
     assert data == {f"/tmp/df/master/{number}" for number in range(1, len(masters) + 1)}
+
+
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_no_container_can_be_joined_without_a_token(name: str, monkeypatch: pytest.MonkeyPatch):
+    """Containers load the settings for demonstrations, so their command lines must turn open joining off."""
+    done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
+    loaded = []
+    monkeypatch.setattr("tiflow.master.main.run", lambda settings, **_: loaded.append(settings))
+    monkeypatch.setattr("tiflow.exec.main.run", lambda settings, _: loaded.append(settings))
+    monkeypatch.setattr("tiflow.eventloop.prepare_grpc", lambda: None)
+
+    for service in json.loads(done.stdout)["services"].values():
+        program, *options = service.get("entrypoint") or [""]
+        if program == "/tiflow":
+            options = [option.replace("=/config/", f"={COMPOSE}/config/") for option in options]
+            assert main([*options, *service["command"]]) == 0
+
+    assert [settings.security.open_join for settings in loaded] == [False] * sum(CLUSTERS[name])
 
 
 def test_the_files_of_the_monitoring_exist():

@@ -29,7 +29,7 @@ NOT_SENT = {"RaftTransfer", "ReadArchive", "ReadValue", "WriteValue", "StartWork
 NOT_SENT |= {"FindMember", "ReadMember", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"PostToMember"}
 NOT_SENT |= {"FindOutputs"}  # it needs a placement
-NOT_SENT |= {"GetAuthority", "IssueCertificate", "RevokeCertificates"}  # these need TLS
+NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
 NOT_SENT |= {"ExpectBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
 NOT_SENT |= {"RefusePlacement"}  # only executors send it
 NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "exists"),))
@@ -196,7 +196,7 @@ def manage(ask: Ask) -> None:
         ask(request)
     for request in (api.PutSecret("default/s", "s"), api.DeleteSecret("default/s"), api.GetTicket(1, "e")):
         ask(request)
-    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.RequireAuth):
+    for kind in (api.GetCaller, api.ListTokens, api.ListSecrets, api.ReadAudit, api.RequireAuth, api.CloseJoining):
         ask(kind())
     for request in (api.InspectMaster(), api.InspectExecutors(), api.ReportMaster(), api.ReportExecutor("e1")):
         ask(request)

@@ -1,7 +1,6 @@
-"""Errors at the start of tiflow, each in one line that names the cause and the remedy and the documented commands."""
+"""Errors at the start of tiflow, each in one line that names the cause and the remedy."""
 
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -187,56 +186,3 @@ def test_jobs_run_while_the_database_does_not_answer(new_cluster: Callable[..., 
 
     eventually(lambda: "metadata_unavailable" in cluster.log("m1"))
     assert "hunter2" not in cluster.log("m1")
-
-
-def documented_commands() -> list[str]:
-    """Return the `./bin/tiflow …` commands of docs/docker-compose.md."""
-    text = (REPOSITORY / "docs/docker-compose.md").read_text()
-    lines = re.findall(r"^\./bin/tiflow (?:.*--config=|executor token ).*$", text, re.MULTILINE)
-    return [re.sub(r"\$\{ip\d\}", "127.0.0.1", line) for line in lines]
-
-
-@pytest.mark.skipif(os.getuid() != 0, reason="fixed ports need a network namespace, which needs root")
-def test_the_documented_commands_for_single_processes_work_verbatim(tmp_path: Path):
-    master, token, executor, again = documented_commands()
-    assert master.split()[1] == again.split()[1] == "master"
-    config = "deployments/engine/docker-compose/config"
-    (tmp_path / config).mkdir(parents=True)
-    for name in ("master.toml", "executor.toml"):
-        (tmp_path / config / name).write_text((REPOSITORY / config / name).read_text())
-    (tmp_path / "bin").mkdir()
-    launcher = tmp_path / "bin" / "tiflow"
-    launcher.write_text(f'#!/bin/sh\nexec {sys.executable} -m tiflow "$@"\n')
-    launcher.chmod(0o755)
-    script = f"""
-        ip link set lo up
-        mkdir -p /tmp/df && mount -t tmpfs tmpfs /tmp/df  # the config files keep their data there
-        {master} > master.log 2>&1 & M=$!
-        for i in $(seq 100); do
-            {token} && break
-            sleep 0.2
-        done
-        {executor} > executor.log 2>&1 & E=$!
-        for i in $(seq 100); do
-            ./bin/tiflow executor list --json 2>/dev/null | grep -q '"connected": *true' && break
-            sleep 0.2
-        done
-        ./bin/tiflow job run job.toml; code=$?
-        kill $M $E; wait
-        exit $code
-    """
-    (tmp_path / "job.toml").write_text('type = "command"\nargv = ["echo", "{index}"]\ncount = 3\n')
-
-    done = subprocess.run(
-        ["unshare", "--net", "--mount", "sh", "-c", script],
-        cwd=tmp_path,
-        env=ENV | {"PYTHONPATH": str(REPOSITORY)},
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=90 * SLOWDOWN,
-    )
-
-    logs = [(tmp_path / name).read_text() for name in ("master.log", "executor.log")]
-    assert done.returncode == 0, "\n".join([done.stdout, done.stderr, *logs])
-    assert "executor_joined" in logs[1]

@@ -66,7 +66,6 @@ def test_a_token_works_only_for_its_name_and_its_cluster(cluster: Cluster, tmp_p
     assert "the token is for e8" in try_to_join(cluster, file, "--name", "e7")
     file.write_text(token[:-64] + "0" * 64)
     assert "does not have the CA" in try_to_join(cluster, file)
-    assert "needs TLS" in cluster.cli("executor", "--join", "192.0.2.1:10240").stderr
 
 
 def test_a_token_of_the_settings_is_reusable_except_for_revoked_names(cluster: Cluster, tmp_path: Path):

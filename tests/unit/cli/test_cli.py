@@ -119,7 +119,6 @@ def test_a_group_without_a_command_shows_its_help(run: Run, args: tuple[str, ...
         ("master --adr x", 2, "No such option"),
         ("master --addr x", 2, '--addr = "x": has no port; write HOST:PORT'),
         ("master --addr 0.0.0.0:1", 2, "others cannot connect to this address; set --advertise-addr HOST:1"),
-        ("executor --join a:1", 2, "--join = a:1: is reachable from other machines, which needs TLS"),
         ("master --peers a:1,b:2,c:3", 2, "does not contain this master's own advertise-addr 127.0.0.1:10240"),
         ("master --config /no/such.toml", 2, "--config = /no/such.toml: cannot be read"),
         ("executor", 2, "join is empty; name at least one master"),

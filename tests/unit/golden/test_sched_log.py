@@ -25,12 +25,14 @@ from tiflow.sched.commands import (
     FORMAT,
     AddGroup,
     AddToken,
+    AdmitExecutor,
     AnyCommand,
     AskOnce,
     BlockTasks,
     CancelJob,
     CancelTasks,
     CloseGroups,
+    CloseJoining,
     DeleteArchived,
     DeleteJob,
     DeleteProject,
@@ -45,6 +47,7 @@ from tiflow.sched.commands import (
     ImportJobs,
     MarkState,
     NoteBuild,
+    OpenJoining,
     PauseJob,
     PauseSchedule,
     Place,
@@ -99,6 +102,7 @@ from tiflow.sched.model import (
     Group,
     Job,
     JobEvents,
+    JoinedExecutor,
     Placement,
     Project,
     Pruned,
@@ -248,7 +252,7 @@ def entries(data: bytes) -> Iterator[bytes]:
 def rewrite() -> None:
     """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
     job masters, pruned jobs."""
-    released = (HERE.parent / "upgrade/previous").read_text().strip()
+    released = (HERE.parents[1] / "system/upgrade/previous").read_text().strip()
     listed = subprocess.run(["git", "ls-tree", released, f"sched-format-{FORMAT}.log"], cwd=HERE, capture_output=True)
     if listed.returncode or listed.stdout:
         sys.exit(
@@ -580,6 +584,8 @@ class Recorder:
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
+        joiner = AdmitExecutor(JoinedExecutor("e8", "10.0.0.8", b"key"))
+        self.propose(joiner, OpenJoining(1 << 42, ("m2:1",)), joiner, joiner, CloseJoining("a reason"), joiner)
         secret = Secret("default/db", "key", b"sealed", "admin", 1)
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)
         group = GroupSpec("main", Command(("true",)), secrets={"DB": "default/db"})

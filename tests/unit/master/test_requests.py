@@ -11,6 +11,7 @@ from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
 from tiflow.master.access.audit import AuditService
 from tiflow.master.access.joining import JoinService
+from tiflow.master.access.open_join import OpenJoinService
 from tiflow.master.access.secrets import SecretService
 from tiflow.master.access.service import AccessService
 from tiflow.master.access.tickets import TicketService
@@ -47,6 +48,8 @@ WRITES = {
     "WriteSecretKey",
     "RevokeCertificates",
     "RequireAuth",
+    "AdmitMaster",
+    "CloseJoining",
     "DeleteCheckpoint",
     "DeleteJob",
     "DeleteProject",
@@ -97,6 +100,7 @@ def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
             AccessService,
             AuditService,
             JoinService,
+            OpenJoinService,
             SecretService,
             TicketService,
             Service,

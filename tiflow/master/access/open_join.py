@@ -153,11 +153,11 @@ class OpenJoinService:
         while True:
             info = self.info()
             if info is not None:
-                _log_changes(logged, info)
-                logged = info
                 if info.closed and self._raft.is_leader:
                     with suppress(Unavailable, OutcomeUnknown):  # the next leader does it
                         await self._close(info.closed)
+                _log_changes(logged, info)
+                logged = info
             await asyncio.sleep(CHECK_S)
 
 
