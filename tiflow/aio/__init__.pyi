@@ -251,6 +251,8 @@ class Client:
         """Return the name, the role and the projects of this client."""
     async def revoke_certificates(self, name: str) -> int:
         """Refuse all certificates of the user or the executor with this name."""
+    async def close_joining(self) -> None:
+        """End the hour in which executors can join a new cluster without a token. This cannot be undone."""
     async def require_auth(self) -> None:
         """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then."""
     async def executors(

@@ -52,7 +52,8 @@ class Tokens:
         check_type("ttl_s", ttl_s, float | None)
         if ttl_s is not None and not 1 <= ttl_s <= api.TTL_MS_MAX / 1_000:
             raise InvalidArgument(f"ttl_s = {ttl_s}: must be between 1 and {api.TTL_MS_MAX // 1_000}, or None")
-        token = new_token(self._masters.call(api.GetAuthority()), prefix=prefix)
+        authority = self._masters.call(api.GetAuthority(for_executor=prefix == "tj"))
+        token = new_token(authority, prefix=prefix)
         self._masters.call(api.CreateToken(*parse(token), name, role, projects, round((ttl_s or 0) * 1_000)))
         return token
 

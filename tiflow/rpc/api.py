@@ -715,6 +715,7 @@ class GetAuthority(Request[str], frozen=True):
     """Return the SHA-256 of the CA of the masters in hexadecimal, which new tokens end with; "" without TLS."""
 
     reads = True
+    for_executor: bool = False  #: whether to fail if the masters cannot sign the certificate of an executor
 
 
 class Admission(Struct, frozen=True):

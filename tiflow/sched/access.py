@@ -19,8 +19,6 @@ from tiflow.sched.commands import (
 )
 from tiflow.sched.draft import Draft
 from tiflow.sched.model import (
-    OPEN_JOIN_EXECUTORS_MAX,
-    OPEN_JOIN_MS,
     AccessToken,
     Group,
     Job,
@@ -81,7 +79,7 @@ def open_joining(draft: Draft, command: OpenJoining) -> None:
     if draft.access.open_join is not None or draft.access.secrets:
         return
     state = draft.state
-    left_ms = min(command.until_ms - state.wall_ms, OPEN_JOIN_MS)
+    left_ms = min(command.until_ms - state.wall_ms, state.limits.open_join_ms)
     window = OpenJoin(state.wall_ms + left_ms, state.now_ms + left_ms, masters=command.masters)
     draft.access = replace(draft.access, open_join=window)
 
@@ -104,8 +102,8 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
         return
     if executor.name in state.names or any(one.name == executor.name for one in window.executors):
         raise Unauthenticated(f"another executor has already joined as {executor.name}")
-    if len(window.executors) >= OPEN_JOIN_EXECUTORS_MAX:
-        raise Unauthenticated(f"at most {OPEN_JOIN_EXECUTORS_MAX} executors can join without a token")
+    if len(window.executors) >= state.limits.open_join_executors_max:
+        raise Unauthenticated(f"at most {state.limits.open_join_executors_max} executors can join without a token")
     draft.access = replace(access, open_join=replace(window, executors=(*window.executors, executor)))
 
 

@@ -74,6 +74,8 @@ class ClusterLimits(Record, frozen=True):
     revoked_names_max: Annotated[int, Since(5)] = 50_000
     secrets_max: Annotated[int, Since(5)] = 5_000
     secrets_bytes_max: Annotated[int, Since(5)] = 4 << 20
+    open_join_ms: Annotated[int, Since(5)] = 3_600_000  #: how long a new cluster can be joined without a token
+    open_join_executors_max: Annotated[int, Since(5)] = 256
 
     events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
     event_chars_max: int = 1_000

@@ -403,10 +403,6 @@ class Secret(Record, frozen=True):
     changed_at_ms: Millis = 0
 
 
-OPEN_JOIN_MS = 3_600_000  #: how long a new cluster can be joined without a token
-OPEN_JOIN_EXECUTORS_MAX = 256
-
-
 class JoinedExecutor(Record, frozen=True):
     """An executor that has joined without a token."""
 

@@ -119,7 +119,7 @@ def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web:
         "none": "",
         "nonsense": "x",
         "unknown": new_token(),
-        "wrong secret": valid[:-64] + "0" * 64,
+        "wrong secret": valid.replace(valid.split("_")[2], "0" * 64),
         "revoked": revoked,
         "expired": expired,
         "revoked certificate": callers.certificate(named("fired")),

@@ -112,7 +112,7 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
         "none": "",
         "nonsense": "x",
         "unknown": new_token(),
-        "wrong secret": valid[:-64] + "0" * 64,
+        "wrong secret": valid.replace(valid.split("_")[2], "0" * 64),
         "expired": expired,
         "revoked": revoked,
         "revoked certificate": callers.certificate(named("fired")),

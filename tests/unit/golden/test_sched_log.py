@@ -584,7 +584,7 @@ class Recorder:
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
         self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
-        joiner = AdmitExecutor(JoinedExecutor("e8", "10.0.0.8", b"key"))
+        joiner = AdmitExecutor(JoinedExecutor("stranger", "10.0.0.8", b"key"))
         self.propose(joiner, OpenJoining(1 << 42, ("m2:1",)), joiner, joiner, CloseJoining("a reason"), joiner)
         secret = Secret("default/db", "key", b"sealed", "admin", 1)
         self.propose(PutSecret(secret), PutSecret(replace(secret, name="a/b")), *[DeleteSecret("a/b")] * 2)

@@ -18,9 +18,10 @@ from tiflow.sched.commands import (
     SetFormat,
     encode_entry,
 )
-from tiflow.sched.model import OPEN_JOIN_EXECUTORS_MAX, OPEN_JOIN_MS, JoinedExecutor, Secret
+from tiflow.sched.model import JoinedExecutor, Secret
 
-OPEN = OpenJoining(START_MS + 100 * OPEN_JOIN_MS)  #: from a master whose clock is far ahead
+HOUR_MS = 3_600_000
+OPEN = OpenJoining(START_MS + 100 * HOUR_MS)  #: from a master whose clock is far ahead
 CLOSING = CloseJoining("closed"), PutSecret(Secret("default/s", "key", b"sealed"))
 
 
@@ -46,11 +47,11 @@ def test_no_order_of_commands_reopens_joining(commands: list):
     assert isinstance(reply.error, Unauthenticated) == any(command in CLOSING for command in commands)
 
 
-@pytest.mark.parametrize(("log_ms", "wall_ms"), [(OPEN_JOIN_MS, 0), (0, OPEN_JOIN_MS)])
+@pytest.mark.parametrize(("log_ms", "wall_ms"), [(HOUR_MS, 0), (0, HOUR_MS)])
 def test_either_clock_ends_the_hour(log_ms: int, wall_ms: int):
     cluster = new_cluster()
     cluster.apply(OPEN)
-    cluster.now_ms += OPEN_JOIN_MS - 1
+    cluster.now_ms += HOUR_MS - 1
     cluster.apply(admit("e1"))
 
     (reply,) = cluster.machine.apply(encode_entry(Entry(START_MS + log_ms, START_MS + wall_ms, (admit("e2"),))))
@@ -76,6 +77,8 @@ def test_strangers_cannot_fill_the_state():
     cluster = new_cluster()
     cluster.apply(OPEN)
 
-    replies = cluster.replies(*(admit(f"e{number}") for number in range(OPEN_JOIN_EXECUTORS_MAX + 1)))
+    cluster.limit(open_join_executors_max=3)
+
+    replies = cluster.replies(*(admit(f"e{number}") for number in range(4)))
 
     assert [reply.error is None for reply in replies[-2:]] == [True, False]

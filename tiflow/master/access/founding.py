@@ -21,10 +21,11 @@ from tiflow.raft.identity import read_identity
 from tiflow.rpc import api
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.tls import shown_authorities, trust_on_first_use
-from tiflow.sched.model import OPEN_JOIN_MS
+from tiflow.sched.limits import ClusterLimits
 from tiflow.security.files import write_file
 
 FILE_NAME = "open-join.json"
+OPEN_JOIN_MS = ClusterLimits().open_join_ms
 CALL_S = 3.0
 RETRY_S = 0.5
 

@@ -44,6 +44,8 @@ class JoinService:
         self._ttl = timedelta(milliseconds=ttl_ms)
 
     async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
+        if request.for_executor:
+            self._identity.signer()
         return self._identity.authority_digest()
 
     async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:

@@ -57,8 +57,6 @@ class AccessService:
     async def create_token(self, request: api.CreateToken, caller: Caller) -> TokenInfo:
         check_id("name", request.name)
         check_role(request.role, request.projects, (*ROLES, METRICS, JOIN))
-        if request.role == JOIN:
-            self._identity.signer()
         projects = tuple(dict.fromkeys(request.projects))
         for name in projects:
             if name != DEFAULT_PROJECT and name not in self._reader.state.projects:
