@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
-from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc.certificates import hosts_of, is_signed_by, public_key_of
 from tiflow.rpc.channel import MasterChannel
@@ -54,23 +54,28 @@ class Enrollment:
 
     def wait(self) -> Tls:
         """Return a valid certificate. Without one, wait for a master and a token. Raises Rejected, OSError."""
+        has_asked = False
         while not self._fits():
             try:
                 self._obtain(list(self._config.join))
                 self._adopt_host()
                 self._tls.check_process(EXECUTOR, self._host)
             except _NeedsToken as error:
-                self._ask_for_token(str(error))
+                self._ask_for_token(str(error), "missing")
+                has_asked = True
                 time.sleep(CHECK_S)
             except (Unavailable, OutcomeUnknown) as error:
                 log.warning("join_waits", throttle="join", reason=str(error))
                 time.sleep(CHECK_S / 4)
-            except (Unauthenticated, InvalidArgument) as error:
-                if not self._has_expired():
+            except (Unauthenticated, PermissionDenied, InvalidArgument) as error:
+                if self._has_expired():
+                    # the clock may be corrected soon, and a supervisor does not restart a process that was refused
+                    reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
+                    log.warning("join_waits", throttle="join", reason=reason)
+                elif has_asked:
+                    self._ask_for_token(str(error), "refused")
+                else:
                     raise
-                # the clock may be corrected soon, and a supervisor does not restart a process that was refused
-                reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
-                log.warning("join_waits", throttle="join", reason=reason)
                 time.sleep(CHECK_S)
         return self._tls
 
@@ -90,10 +95,10 @@ class Enrollment:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
 
-    def _ask_for_token(self, reason: str) -> None:
+    def _ask_for_token(self, reason: str, kind: str) -> None:
         log.warning(
             "token_needed",
-            throttle="token",
+            throttle=("token", kind),
             reason=f"{reason}; run this command on the machine of a master, and save its output on this machine",
             command=f"tiflow executor token --name {self._name()}",
             save_as=str(self._token_file.absolute()),
@@ -119,7 +124,7 @@ class Enrollment:
         """Warn if the masters have another CA than the one that this executor has joined with."""
         with suppress(Unavailable):
             shown = trust_on_first_use(masters).ca_pem
-            if not is_signed_by(Path(self._tls.cert_path), shown):
+            if not is_signed_by(Path(self._tls.cert_path).read_bytes(), shown):
                 reason = (
                     "the masters have another CA than when this executor joined; if the cluster was created anew, "
                     f"stop this executor, delete {self._config.data_dir}, and start it again"
@@ -161,6 +166,8 @@ class Enrollment:
                 if isinstance(error, InvalidArgument | Unauthenticated):
                     raise _NeedsToken(str(error)) from None
                 raise
+            elif self._security.token_file:  # whoever names a token does not want to trust the first certificate
+                raise _NeedsToken(f"token-file = {self._token_file}: is missing or empty") from None
             elif self._security.open_join:
                 self._join_without_token(masters)
             else:
@@ -189,6 +196,8 @@ class Enrollment:
         request = api.IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
         with channel:
             authorities, certificate = channel.call(request)
+        if not is_signed_by(certificate, authorities):
+            raise Unavailable(f"{channel.preferred} has not answered with a valid certificate")
         write_file(self._ca, authorities, mode=0o644)
         write_file(Path(self._tls.cert_path), certificate, mode=0o644)
         name = replace(self._tls).own()[1].name  # of the new file, which may not be in use yet

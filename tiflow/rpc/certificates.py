@@ -58,6 +58,13 @@ def create_authority(directory: Path, days: int) -> Path:
             raise AlreadyExists(
                 f"{path} already exists, and a new one would invalidate its certificates; use another directory"
             )
+    pem, key_pem = new_authority(days)
+    _write(target, pem, key_target, key_pem)
+    return target
+
+
+def new_authority(days: int) -> tuple[bytes, bytes]:
+    """Return the certificate and the private key of a new CA, as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "tiflow CA")])
     usage = {key: key in ("key_cert_sign", "crl_sign") for key in _KEY_USAGES}
@@ -68,8 +75,7 @@ def create_authority(directory: Path, days: int) -> Path:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
-    _write(target, certificate.public_bytes(Encoding.PEM), key_target, key)
-    return target
+    return certificate.public_bytes(Encoding.PEM), _pem(key)
 
 
 class Authority:
@@ -124,7 +130,7 @@ class Authority:
     def issue(self, directory: Path, stem: str, principal: Principal, hosts: Sequence[str], days: int) -> Paths:
         """Create a key and its certificate: STEM-key.pem and STEM.pem."""
         key, (target, key_target) = ec.generate_private_key(ec.SECP256R1()), _files(directory, stem)
-        _write(target, self.sign(key.public_key(), principal, hosts, timedelta(days)), key_target, key)
+        _write(target, self.sign(key.public_key(), principal, hosts, timedelta(days)), key_target, _pem(key))
         return Paths(str(self.path), str(target), str(key_target))
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
@@ -193,10 +199,22 @@ def hosts_of(path: Path) -> list[str]:
     return names_of(x509.load_pem_x509_certificate(path.read_bytes()))
 
 
-def is_signed_by(path: Path, authorities_pem: bytes) -> bool:
-    """Whether one of these CAs has signed the certificate in a file."""
-    chain = x509.load_pem_x509_certificates(path.read_bytes())
-    return is_signed(chain, x509.load_pem_x509_certificates(authorities_pem))
+def is_signed_by(pem: bytes, authorities_pem: bytes) -> bool:
+    """Whether one of these CAs has signed a certificate. False if either is not valid PEM."""
+    try:
+        return is_signed(x509.load_pem_x509_certificates(pem), x509.load_pem_x509_certificates(authorities_pem))
+    except ValueError:
+        return False
+
+
+def is_key_of(key_pem: bytes, pem: bytes) -> bool:
+    """Whether a private key belongs to a certificate. False if either is not valid PEM."""
+    try:
+        return bool(
+            load_pem_private_key(key_pem, None).public_key() == x509.load_pem_x509_certificate(pem).public_key()
+        )
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return False
 
 
 def is_revoked(principal: Principal, revoked_at_ms: int) -> bool:
@@ -283,8 +301,8 @@ def _files(directory: Path, name: str) -> tuple[Path, Path]:
     return directory / f"{name}.pem", directory / f"{name}-key.pem"
 
 
-def _write(target: Path, pem: bytes, key_target: Path, key: ec.EllipticCurvePrivateKey) -> None:
-    write_file(key_target, _pem(key))
+def _write(target: Path, pem: bytes, key_target: Path, key_pem: bytes) -> None:
+    write_file(key_target, key_pem)
     write_file(target, pem, mode=0o644)
 
 

@@ -101,7 +101,7 @@ class MasterChannel:
         self.addresses = tuple(addresses)
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
-        self._tls = tls
+        self.given_tls = self._tls = tls  #: without the CA that a token names
         has_role = tls is not None and tls.cert_path and tls.checks_masters
         self.context = context
         uses_token = token or token_file or not (has_role or anonymous)

@@ -432,11 +432,18 @@ def shown_authorities(address: str) -> list[str]:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with (
-        socket.create_connection((host.strip("[]"), int(port)), FETCH_S_MAX) as raw,
+        _connect(host, int(port)) as raw,
         context.wrap_socket(raw) as connection,
     ):
         chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
     return [one.public_bytes() for one in chain or ()][1:]
+
+
+def _connect(host: str, port: int) -> socket.socket:
+    try:
+        return socket.create_connection((host.strip("[]"), port), FETCH_S_MAX)
+    except UnicodeError:  # for example two dots in a row
+        raise OSError("is not a valid host name") from None
 
 
 def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:

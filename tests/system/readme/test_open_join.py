@@ -32,6 +32,11 @@ def start_master(host: Host, options: str = "") -> Server:
     return master
 
 
+def ask_for_the_ca(host: Host, master: int, peer: int) -> str:
+    (host.directory / "impostor.py").write_text(IMPOSTOR)
+    return host.run(f"{REPOSITORY}/.venv/bin/python impostor.py ${{ip{master}}}:10240 ${{ip{peer}}}:10240").stdout
+
+
 def why_closed(host: Host) -> str:
     host.run(f"tiflow job list {AT_MASTER}")  # waits until a leader serves
     return json.loads(host.run(f"tiflow status --json {AT_MASTER}").stdout)["open_join"]["closed"]
@@ -129,9 +134,7 @@ def test_an_executor_does_not_trust_a_second_cluster_at_the_same_address(hosts: 
 @pytest.mark.parametrize("hosts", ["namespaces"], indirect=True)
 def test_each_peer_is_admitted_once_and_only_from_its_address(hosts: list[Host]):
     def ask(host: int, master: int, peer: int) -> str:
-        (hosts[host].directory / "impostor.py").write_text(IMPOSTOR)
-        addresses = f"${{ip{master}}}:10240 ${{ip{peer}}}:10240"
-        return hosts[host].run(f"{REPOSITORY}/.venv/bin/python impostor.py {addresses}").stdout
+        return ask_for_the_ca(hosts[host], master, peer)
 
     def start(number: int) -> Server:
         master = hosts[number].start(f"{master_of_three(number)} --peers {PEERS}")
@@ -166,6 +169,37 @@ def test_a_master_that_lost_its_disk_waits_for_a_copy_of_the_ca(hosts: list[Host
 
     master.wait_for("master_started")
     hosts[lost].run(f"tiflow job list --master-addrs ${{ip{lost}}}:10240")
+
+
+def test_a_copied_ca_starts_no_hour_and_is_given_to_nobody(hosts: list[Host]):
+    """The founder of an old cluster is replaced while the other masters are down, so it cannot ask them."""
+    command = f"{master_of_three(0)} --peers {PEERS}"
+    master = hosts[0].start(command)
+    master.wait_for("joining_open")
+    master.stop()
+    hosts[0].run(f"tiflow cert ca old && cp old/* {hosts[0].data}/master/tls")
+
+    master = hosts[0].start(command)
+    master.wait_for("master_started")
+
+    assert "is closed" in ask_for_the_ca(hosts[1], master=0, peer=1)
+    assert "joining_open" not in master.log()
+
+
+def test_a_token_protects_its_name_from_strangers(hosts: list[Host]):
+    start_master(hosts[0])
+    hosts[0].run(f"tiflow executor token --name reserved {AT_MASTER}")
+    assert "reserved by a token" in hosts[1].start(f"{EXECUTOR} --name reserved").wait_for("token_needed")
+
+    stranger = hosts[2].start(f"{EXECUTOR.replace('ip1', 'ip2')} --name taken")
+    stranger.wait_for("session_opened")
+    owner = hosts[3].start(f"{EXECUTOR.replace('ip1', 'ip3')} --name taken --token-file later.token")
+
+    assert "later.token" in owner.wait_for("token_needed")
+    (hosts[3].directory / "later.token").write_text("not a token")
+    owner.wait_for("is not a token")
+    join_with_the_printed_command(owner, hosts)
+    stranger.wait_for("was revoked")
 
 
 @pytest.mark.tier(1)

@@ -68,7 +68,7 @@ class Facts(Struct):
 
 
 def gather(masters: MasterChannel) -> Facts:
-    facts = Facts(time.time_ns() // 1_000_000, client=host_info(masters.tls), given=masters.addresses)
+    facts = Facts(time.time_ns() // 1_000_000, client=host_info(masters.given_tls), given=masters.addresses)
     contacts = at_once({address: partial(_contact, masters, address) for address in masters.addresses})
     reached = {one.own.address for one in contacts.values() if one.own}
     others = {master.address for one in contacts.values() for master in one.view} - reached - contacts.keys()

@@ -3,6 +3,9 @@
 The founder is the peer whose address sorts first. It creates the CA, and starts as usual. Each other peer asks the
 founder for the CA before it opens its own ports, and trusts the first certificate that it sees there. Raft forms a
 cluster only when all peers are connected, so no peer has to be admitted after that.
+
+The hour belongs to one CA, which the master has created or received here. A CA that somebody has copied into the
+data directory may be that of an old cluster, so it starts no hour, and is never given to anybody.
 """
 
 import os
@@ -17,8 +20,10 @@ from msgspec import Struct
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
+from tiflow.master.access.identity import DAYS
 from tiflow.raft.identity import read_identity
 from tiflow.rpc import api
+from tiflow.rpc.certificates import is_key_of, new_authority
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.tls import shown_authorities, trust_on_first_use
 from tiflow.sched.limits import ClusterLimits
@@ -28,6 +33,7 @@ FILE_NAME = "open-join.json"
 OPEN_JOIN_MS = ClusterLimits().open_join_ms
 CALL_S = 3.0
 RETRY_S = 0.5
+_COPY_REMEDY = f"copy {OWN_TLS}/ca.pem and {OWN_TLS}/ca-key.pem from the data directory of another master"
 
 log = structlog.get_logger()
 
@@ -35,8 +41,9 @@ log = structlog.get_logger()
 class Founding(Struct, frozen=True):
     """What a master remembers from its first start, so that a restart does not begin the hour again."""
 
-    until_ms: int  #: wall clock at which joining closes; the other peers take this time from the founder
     secret: bytes  #: by which the founder recognizes a repeated request of this master
+    until_ms: int = 0  #: wall clock at which joining closes, by the founder; 0: this master still waits for the CA
+    authority: bytes = b""  #: the certificate of that CA as PEM; empty if the settings name the CA
     admitted: dict[str, bytes] = {}  #: on the founder: the SHA-256 of each admitted peer's secret, by its address
 
     def is_open(self, now_ms: int) -> bool:
@@ -49,10 +56,11 @@ def founder_of(config: MasterConfig) -> str:
 
 
 def prepare(config: MasterConfig) -> Founding | None:
-    """Wait until this master has the CA of its cluster, or may create it.
+    """Create the CA of a new cluster, or wait until this master has it.
 
     Returns:
-        None if the setting is off, or was off at the first start.
+        None if this master must not open joining: the setting is off or was off at the first start, or the CA is a
+        copy.
 
     Raises:
         FailedPrecondition: A file is damaged, or a master with data has no CA.
@@ -60,31 +68,37 @@ def prepare(config: MasterConfig) -> Founding | None:
     """
     if not config.security.opens_join:
         return None
-    is_new = read_identity(Path(config.data_dir, "raft")) is None
+    if read_identity(Path(config.data_dir, "raft")) is None:
+        _begin(config)
+    elif len(config.raft.peers) > 1 and _lacks_authority(config):
+        raise FailedPrecondition(
+            f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {_COPY_REMEDY}. If no master "
+            "has these files, create them once with `tiflow cert ca DIR`"
+        )
     founding = _load(config)
-    secret = founding.secret if founding else os.urandom(32)
-    if _lacks_authority(config):
-        if not is_new:
-            raise FailedPrecondition(
-                f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {copy_remedy(config)}. If "
-                "no master has these files, create them once with `tiflow cert ca DIR`"
-            )
-        # The secret is saved before it is sent, so that a crash cannot use up the single admission.
-        save(config, Founding(0, secret))
-        _wait_for_authority(config, secret)
-        founding = _load(config)
-    if is_new and (founding is None or not founding.until_ms):
-        founding = Founding(time.time_ns() // 1_000_000 + OPEN_JOIN_MS, secret)
-        save(config, founding)
+    if founding is None or not founding.until_ms or founding.authority != _own_authority(config):
+        return None
     return founding
+
+
+def _begin(config: MasterConfig) -> None:
+    """Do what remains of the first start. A crash at any point lets the next start continue."""
+    founding = _load(config)
+    if founding is None:
+        # The secret is saved before it is sent, so that a crash cannot use up the single admission.
+        founding = Founding(os.urandom(32))
+        save(config, founding)
+    if config.security.ca_path and not founding.until_ms:
+        save(config, Founding(founding.secret, _in_an_hour_ms()))
+    _wait_for_authority(config, founding.secret)
+
+
+def _in_an_hour_ms() -> int:
+    return time.time_ns() // 1_000_000 + OPEN_JOIN_MS
 
 
 def save(config: MasterConfig, founding: Founding) -> None:
     write_file(Path(config.data_dir, FILE_NAME), msgspec.json.encode(founding))
-
-
-def copy_remedy(config: MasterConfig) -> str:
-    return f"copy {OWN_TLS}/ca.pem and {OWN_TLS}/ca-key.pem from the data directory of another master"
 
 
 def _load(config: MasterConfig) -> Founding | None:
@@ -98,25 +112,32 @@ def _load(config: MasterConfig) -> Founding | None:
 
 
 def _lacks_authority(config: MasterConfig) -> bool:
-    return len(config.raft.peers) > 1 and not config.security.ca_path and not has_own_authority(config.data_dir)
+    return not config.security.ca_path and not has_own_authority(config.data_dir)
+
+
+def _own_authority(config: MasterConfig) -> bytes:
+    if config.security.ca_path or _lacks_authority(config):
+        return b""
+    return Path(config.data_dir, OWN_TLS, "ca.pem").read_bytes()
 
 
 def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
-    """Return when the CA is in the data directory, or when this master is the founder and no peer has a CA."""
     founder = founder_of(config)
     while _lacks_authority(config):
         try:
             if founder == config.advertise_addr:
                 _check_no_peer_runs(config)
-                return
-            _fetch_authority(config, founder, secret)
+                _install(config, secret, api.Admission(*new_authority(DAYS), _in_an_hour_ms()))
+            else:
+                _install(config, secret, _ask_founder(config, founder, secret))
+                log.warning("master_joined", founder=founder, how="without a token")
         except Unavailable as error:
             reason = f"{error}; start that master, which creates the CA of a new cluster"
             log.warning("join_waits", throttle="unavailable", reason=reason)
             time.sleep(RETRY_S)
         except TiflowError as error:
             reason = (
-                f"{error}. To join a cluster that is running, {copy_remedy(config)}. To begin a new cluster, stop "
+                f"{error}. To join a cluster that is running, {_COPY_REMEDY}. To begin a new cluster, stop "
                 "all masters, delete their data directories, and start them again"
             )
             log.warning("join_waits", throttle="refused", reason=reason)
@@ -133,11 +154,16 @@ def _check_no_peer_runs(config: MasterConfig) -> None:
             raise FailedPrecondition(f"the master {peer} already has a CA, and this one has none")
 
 
-def _fetch_authority(config: MasterConfig, founder: str, secret: bytes) -> None:
+def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> api.Admission:
     with MasterChannel([founder], CALL_S, tls=trust_on_first_use([founder]), anonymous=True) as channel:
         admission = channel.call(api.AdmitMaster(config.advertise_addr, secret))
-    save(config, Founding(admission.until_ms, secret))
+    if not is_key_of(admission.authority_key, admission.authority):
+        raise FailedPrecondition(f"{founder} has not answered with a valid CA")
+    return admission
+
+
+def _install(config: MasterConfig, secret: bytes, admission: api.Admission) -> None:
+    save(config, Founding(secret, admission.until_ms, admission.authority))
     directory = Path(config.data_dir, OWN_TLS)
     write_file(directory / "ca-key.pem", admission.authority_key)
     write_file(directory / "ca.pem", admission.authority, mode=0o644)
-    log.warning("master_joined", founder=founder, how="without a token")

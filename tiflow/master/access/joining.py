@@ -8,15 +8,15 @@ from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
 
-from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.access.authentication import Authenticator
 from tiflow.master.access.identity import Identity
 from tiflow.master.proposer import Proposer
 from tiflow.master.state_reader import StateReader
 from tiflow.rpc import api
 from tiflow.rpc.tls import covers
-from tiflow.sched.commands import AdmitExecutor, UseToken
-from tiflow.sched.model import JoinedExecutor
+from tiflow.sched.commands import AdmitExecutor, RevokeCertificates, UseToken
+from tiflow.sched.model import Access, JoinedExecutor
 from tiflow.security.principal import EXECUTOR, JOIN, STRANGER, Caller, Principal
 from tiflow.spec.rules import check_id
 from tiflow.values import is_loopback
@@ -68,10 +68,21 @@ class JoinService:
         certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
         key_digest = hashlib.sha256(request.public_key).digest()
         if principal == STRANGER:
+            self._check_not_reserved(name)
             await self._proposer.propose(AdmitExecutor(JoinedExecutor(name, caller.peer, key_digest)))
         elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(UseToken(principal.proof_id, key_digest))
+        if principal.role == JOIN and _belongs_to_stranger(self._reader.state.access, name, key_digest):
+            # the owner of the token takes over the name, so the stranger must not keep a certificate for it
+            leader = self._reader.leader
+            await self._proposer.propose(RevokeCertificates(name))
+            leader.orders.send_access()
+            return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
+
+    def _check_not_reserved(self, name: str) -> None:
+        if any(one.role == JOIN and fnmatchcase(name, one.name) for one in self._authenticator.tokens.values()):
+            raise Unauthenticated(f"the name {name} is reserved by a token")
 
     async def _allowed_host(self, host: str, peer: str) -> str:
         """Return the host for the certificate of an executor that calls from `peer`.
@@ -84,6 +95,13 @@ class JoinService:
         if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
             return host
         return host if await calls_from(host, peer) else peer
+
+
+def _belongs_to_stranger(access: Access, name: str, key_digest: bytes) -> bool:
+    """Whether an executor with another key has joined under this name without a token, and is not revoked."""
+    if access.open_join is None or name in access.revoked_names:
+        return False
+    return any(one.name == name and one.key_digest != key_digest for one in access.open_join.executors)
 
 
 async def calls_from(host: str, peer: str) -> bool:

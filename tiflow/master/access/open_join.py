@@ -84,7 +84,7 @@ class OpenJoinService:
         return OpenJoinInfo(window.until_ms, closed, (*masters, *executors))
 
     def _info_before_forming(self, now_ms: int) -> OpenJoinInfo | None:
-        if self._founding is None or self._raft.cluster_id:
+        if self._founding is None or self._raft.cluster_id or self._config.security.ca_path:
             return None
         closed = "" if self._founding.is_open(now_ms) else HOUR_HAS_PASSED
         masters = tuple(f"master {address}" for address in self._founding.admitted)
@@ -102,7 +102,7 @@ class OpenJoinService:
         if member.origin or state.restored_from:
             await self._close("the cluster was restored")
         elif self._founding is None:
-            await self._close(f"open-join is off on master {self._config.name}")
+            await self._close(f"master {self._config.name} has become the leader, and does not allow it")
         elif window is None and is_first_member and state.format >= OpenJoining.since:
             await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
 
