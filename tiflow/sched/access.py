@@ -100,7 +100,7 @@ def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
         raise Unauthenticated(f"an executor with the name {executor.name} or the host {executor.host} was revoked")
     if executor in window.executors:
         return
-    names = {one.name for one in (*state.executors.values(), *window.executors)}
+    names = {one.name for one in state.executors.values()} | {one.name for one in window.executors}
     if executor.name in names:
         raise Unauthenticated(f"another executor has already joined as {executor.name}")
     if len(window.executors) >= state.limits.open_join_executors_max:
