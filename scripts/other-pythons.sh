@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the fast tests with each installed Python from 3.12 on. Arguments are passed to pytest.
+# Runs the unit tests with each installed Python from 3.12 on. Arguments are passed to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -14,8 +14,8 @@ newest_first() {
 
 found=$(newest_first | awk '{split($1, part, "."); if (part[2] >= 12) print}')
 if [ -z "$found" ]; then
-    echo "no Python 3.12 or newer is installed: the tests have run only with $(.venv/bin/python -V)"
-    exit 0
+    echo "no Python 3.12 or newer is installed; install one, for example with pyenv" >&2
+    exit 1
 fi
 while read -r version python; do
     directory=.tools/python-$version
@@ -28,5 +28,5 @@ while read -r version python; do
         touch "$directory/.done"
     fi
     echo "---- Python $version"
-    "$directory/bin/python" -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder tests/unit "$@" </dev/null
+    "$directory/bin/python" -m pytest -q --tiers=1,2,3 -n 4 --dist loadfile --no-loadscope-reorder tests/unit "$@" </dev/null
 done <<<"$found"

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Installs what `make engine_unit_test` needs apart from Python packages: the venv module, a MariaDB server for the tests
-# marked mysql, strace for tests of failing disks, iproute2 for cut links, promtool, and CPython's own tests of executors.
-# It needs root and Debian; on other systems it prints instructions.
+# Installs the programs that a tier of tests needs: `scripts/test-setup.sh [1|2|3]`. Each tier includes the ones before it.
+# This needs root and Debian; on other systems the script prints what is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin:/usr/local/sbin"
@@ -26,31 +25,47 @@ fetch_promtool() {
     (cd "$draft" && apt-get download -qq $package && dpkg-deb -x ./*.deb .) && mv "$draft/usr/bin/promtool" .tools
 }
 
+tier=${1:-1}
+cpython=.tools/cpython/test_concurrent_futures.py
 missing=()
+
+need() { # PROGRAM PACKAGE...
+    command -v "$1" >/dev/null || missing+=("${@:2}")
+}
+
 "${PYTHON:-python3}" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
 # The core packages have only the programs: they start no service and create no database.
-command -v mariadbd >/dev/null && command -v mariadb-install-db >/dev/null ||
-    missing+=(mariadb-server-core mariadb-client-core)
-command -v strace >/dev/null || missing+=(strace)
-command -v ip >/dev/null || missing+=(iproute2)
-command -v curl >/dev/null || missing+=(curl) # for the health check of the image
-command -v tmux >/dev/null || missing+=(tmux) # for `tiflow top`
-command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core) # for the dashboard
-cpython=.tools/cpython/test_concurrent_futures.py
-[ ${#missing[@]} -eq 0 ] && [ -e $cpython ] && [ -x .tools/promtool ] && exit 0
+need mariadbd mariadb-server-core
+need mariadb-install-db mariadb-server-core mariadb-client-core
+need git git
+has_files=true
+if [ "$tier" -ge 2 ]; then
+    need strace strace                       # failing disks
+    need ip iproute2                         # cut links
+    need mkfs.ext4 e2fsprogs                 # power cuts
+    need curl curl                           # the health check of the image
+    need tmux tmux                           # `tiflow top`
+    need chromium chromium fonts-dejavu-core # the dashboard
+    need npx npm                             # `make web-check`
+    [ -e $cpython ] && [ -x .tools/promtool ] || has_files=false
+fi
+if [ "$tier" -ge 3 ]; then
+    need iptables iptables
+    need systemd-analyze systemd
+    need wine wine wine64
+    need x86_64-w64-mingw32-ld binutils-mingw-w64-x86-64
+fi
+[ ${#missing[@]} -eq 0 ] && $has_files && exit 0
 
 if [ "$(id -u)" = 0 ] && [ -e /etc/debian_version ]; then
     export DEBIAN_FRONTEND=noninteractive
     apt-get update -qq
     [ ${#missing[@]} -eq 0 ] || apt-get install -y -qq --no-install-recommends "${missing[@]}"
+    $has_files && exit 0
     [ -e $cpython ] || fetch_cpython_tests || echo "CPython's tests of executors cannot be downloaded" >&2
     [ -x .tools/promtool ] || fetch_promtool || echo "promtool cannot be downloaded" >&2
     exit 0
 fi
 [ ${#missing[@]} -eq 0 ] || echo "Missing: ${missing[*]}. On Debian and Ubuntu: sudo apt-get install ${missing[*]}" >&2
-echo "Without MariaDB (mariadbd, mariadb-install-db) the tests marked mysql are skipped, or fail if CI=true." >&2
-echo "Without .tools/promtool, a part of Prometheus, the tests of alerts are skipped, or fail if CI=true." >&2
-echo "Without chromium the tests of the dashboard are skipped, or fail if CI=true." >&2
-echo "Without tmux the test of tiflow top is skipped, or fails if CI=true." >&2
-echo "Without strace the tests of failing disks are skipped." >&2
-echo "Without $cpython, which is Lib/test of CPython 3.11, its tests are skipped, or fail if CI=true." >&2
+$has_files || echo "Missing: .tools/promtool from Prometheus, or $cpython from Lib/test of CPython 3.11." >&2
+echo "Tests that need a missing program are skipped. Most of them fail instead if CI=true." >&2

@@ -11,15 +11,9 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from hypothesis import settings
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
-
-# CI always runs the same examples, so that only a change can make them fail; elsewhere they are random
-settings.register_profile("ci", derandomize=True, print_blob=True)
-if os.environ.get("CI") == "true":
-    settings.load_profile("ci")
 
 # PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
 os.environ["SSL_CERT_FILE"] = os.devnull

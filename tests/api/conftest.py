@@ -1,18 +1,57 @@
 """One cluster per pytest process, shared by all tests of the Python API, the command line and REST.
 
-These tests must not damage the cluster. They also cannot expect it to be empty, so they use ids that no other test
-uses. A test that kills processes or needs other settings belongs in tests/system.
+These tests must not damage the cluster. A test that kills processes or needs other settings belongs in tests/system.
+
+The cluster is never empty: it has a project, a schedule and two jobs that belong to no test. Everything else is
+deleted after each test, so the order of the tests does not matter.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
-from tests.support.cluster import Cluster
+import tiflow
+from tests.support.cluster import Cluster, eventually
+
+RESIDENT = "resident"  #: the name of the project and of the schedule that belong to no test
 
 
 @pytest.fixture(scope="session")
-def cluster() -> Iterator[Cluster]:
+def shared_cluster() -> Iterator[tuple[Cluster, tiflow.Client]]:
+    config = {"http": {"allowed-hosts": ["jobs.example"]}}
+    with Cluster(masters=3, executors=2, master_config=config, shared=True) as cluster:
+        client = cluster.client()
+        client.projects.set(RESIDENT)
+        finished = client.run_command(["true"], project=RESIDENT)
+        finished.wait()
+        client.schedules.create(RESIDENT, client.spec(finished.id), "@yearly", paused=True)
+        client.run_command(["true"], project=RESIDENT, selectors=["nowhere"]).pause()
+        yield cluster, client
+
+
+@pytest.fixture
+def cluster(shared_cluster: tuple[Cluster, tiflow.Client]) -> Iterator[Cluster]:
     """Three masters, and two executors with one slot each."""
-    with Cluster(masters=3, executors=2, master_config={"http": {"allowed-hosts": ["jobs.example"]}}) as cluster:
-        yield cluster
+    cluster, client = shared_cluster
+    yield cluster
+    cluster.close_clients(keep=client)
+    for schedule in client.schedules.list():
+        if schedule.name != RESIDENT:
+            client.schedules.delete(schedule.name)
+    eventually(lambda: not remove_jobs(client), within_s=60)
+    for project in client.projects.list():
+        if project.name not in (RESIDENT, "default"):
+            client.projects.delete(project.name)
+
+
+def remove_jobs(client: tiflow.Client) -> list[str]:
+    """Cancel the running jobs of tests, and delete their ended jobs. Return the ids of the jobs that were found."""
+    jobs = [job for job in client.list(limit=1_000) if job.project != RESIDENT]
+    for job in jobs:
+        with suppress(tiflow.NotFound):  # pools delete their own jobs
+            if job.ended:
+                client.delete(job.id)
+            else:
+                client.cancel(job.id)
+    return [job.id for job in jobs]

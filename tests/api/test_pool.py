@@ -35,7 +35,7 @@ from tiflow.spec.python import calls
 LONG_S = 30 * SLOWDOWN  #: time limit for each future
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def client(cluster: Cluster) -> tiflow.Client:
     return cluster.client()
 

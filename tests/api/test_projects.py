@@ -37,7 +37,7 @@ def test_quotas_are_set_shown_and_enforced(cluster: Cluster, tmp_path: Path):
     client.cancel("first")
     eventually(lambda: client.get("first").ended)
     cluster.cli("project", "delete", "team", check=True)
-    assert [one.name for one in client.projects.list()] == ["default"]
+    assert "team" not in [one.name for one in client.projects.list()]
 
 
 def test_a_job_with_one_task_does_not_wait_for_a_job_with_very_many(cluster: Cluster):

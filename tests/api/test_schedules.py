@@ -97,7 +97,7 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     handle = schedules.trigger("sdk")
     assert handle.wait(timeout_s=20).state == "Finished"
     assert next(client.events(handle.id)).by == "schedule sdk, by admin"
-    assert [one.name for one in schedules.list()] == ["sdk"]
+    assert [one.name for one in schedules.list()].count("sdk") == 1
     resumed = schedules.resume("sdk")
     assert resumed.next_at_ms is not None
     assert schedules.get("sdk", times=3).times_ms[0] == resumed.next_at_ms

@@ -217,7 +217,7 @@ def test_old_pools_end_and_broken_ones_are_replaced(connected: tiflow.Cluster, m
     monkeypatch.setattr(connection, "POOLS_MAX", 1)
     futures = [add.options(priority=number).submit(number) for number in range(3)]
     assert tiflow.gather(futures, LONG_S) == [0, 1, 2]
-    eventually(lambda: sum(not job.ended for job in connected.client.list()) == 1)
+    eventually(lambda: sum(not job.ended for job in connected.client.list(project="default")) == 1)
 
     slow = sleep.submit(600)
     connected.client.cancel(slow.job.id)

@@ -6,7 +6,7 @@
         cluster.wait_leader()
 
 No method waits for a fixed time. Each waits for a condition, and fails with the logs if it does not become true in
-time. TIFLOW_TEST_SLOWDOWN=3 multiplies all time limits by 3.
+time. These limits only bound hangs. They are multiplied by TIFLOW_TEST_SLOWDOWN, which is 2 by default.
 """
 
 import json
@@ -42,7 +42,7 @@ from tiflow.security.principal import Principal
 from tiflow.spec.views import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-SLOWDOWN = float(os.environ.get("TIFLOW_TEST_SLOWDOWN", "1"))
+SLOWDOWN = float(os.environ.get("TIFLOW_TEST_SLOWDOWN", "2"))
 #: benchmarks do not fork executors and commands, because they measure their memory and the time of their start
 IN_TEST = "PYTEST_VERSION" in os.environ
 
@@ -186,6 +186,7 @@ class Cluster:
         insecure: bool = False,
         before: Callable[[str], Sequence[str]] = lambda name: (),
         patches: Mapping[str, str] | None = None,
+        shared: bool = False,
     ) -> None:
         """Prepare the cluster; `start` runs it.
 
@@ -197,7 +198,9 @@ class Cluster:
             insecure: every caller may do anything. On a network, that is the only choice without `tls`.
             before: returns the words in front of the command of a process, by its name.
             patches: code for `patch`, by the name of the process.
+            shared: this is the cluster of tests/api, the only cluster that may start outside tests/system.
         """
+        self._shared = shared
         self.failed = False  #: whether the test has failed; then the directory is kept
         self._own_directory = data_dir is None
         self.directory = Path(data_dir or tempfile.mkdtemp(prefix="tiflow-cluster-"))
@@ -255,6 +258,7 @@ class Cluster:
 
     def start(self) -> None:
         """Start all processes. Wait until there is a leader and all executors are connected."""
+        self._check_place()
         Cluster.living.add(self)
         for process in self._processes.values():
             process.start()
@@ -486,6 +490,13 @@ class Cluster:
         self._clients.append(client)
         return client
 
+    def close_clients(self, keep: tiflow.Client | None = None) -> None:
+        """Close the clients that `client` has returned."""
+        for client in self._clients:
+            if client is not keep:
+                client.close()
+        self._clients = [client for client in self._clients if client is keep]
+
     def dump(self) -> None:
         """Print the last lines of all logs to stderr, so that pytest shows them."""
         print(self.tails(), file=sys.stderr)
@@ -494,6 +505,15 @@ class Cluster:
         return "\n".join([f"---- logs and data: {self.directory}", *(one.tail() for one in self._processes.values())])
 
     # ---- internals
+
+    def _check_place(self) -> None:
+        """Refuse a private cluster outside tests/system. Starting clusters is what makes a test suite slow."""
+        test = os.environ.get("PYTEST_CURRENT_TEST", "")
+        if test.startswith("tests/") and not test.startswith("tests/system/") and not self._shared:
+            raise RuntimeError(
+                "only tests in tests/system may start their own cluster; "
+                "move the test there, or use the fixture `cluster` in tests/api"
+            )
 
     def _terminate(self, processes: Sequence[Process]) -> list[str]:
         """Stop processes with SIGTERM. Return the problems that occurred."""
@@ -616,11 +636,9 @@ class Cluster:
         return found
 
     def _kill_everything(self) -> None:
-        for client in self._clients:
-            client.close()
+        self.close_clients()
         for channel in self._channels.values():
             channel.close()
-        self._clients.clear()
         self._channels.clear()
         for process in self._processes.values():
             if process.running:

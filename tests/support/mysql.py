@@ -1,6 +1,6 @@
 """A private MariaDB or MySQL server in its own directory. It never uses a database of the machine.
 
-TIFLOW_TEST_MYSQL: path of a root file system with a real MySQL (`make mysql_test`); empty: this machine's MariaDB.
+TIFLOW_TEST_MYSQL: path of a root file system with a real MySQL (scripts/mysql-server.sh); empty: the local MariaDB.
 """
 
 import atexit

@@ -17,7 +17,7 @@ from tests.support.cluster import eventually
 def require() -> None:
     """Skip the test where processes cannot be traced."""
     if shutil.which("strace") is None:
-        pytest.skip("strace is not installed (scripts/test-setup.sh does that as root on Debian)")
+        pytest.skip("strace is not installed (scripts/test-setup.sh 2 does that as root on Debian)")
     if subprocess.run(["strace", "-o", "/dev/null", "true"], capture_output=True, check=False).returncode:
         pytest.skip("this process may not trace others (ptrace)")
 

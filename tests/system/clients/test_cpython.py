@@ -22,7 +22,7 @@ from tiflow.client.pool import PoolExecutor
 
 DIRECTORY = REPOSITORY / ".tools" / "cpython"
 if not (DIRECTORY / "test_concurrent_futures.py").exists() and not os.environ.get("CI"):
-    pytest.skip("CPython's tests are missing; scripts/test-setup.sh installs them", allow_module_level=True)
+    pytest.skip("CPython's tests are missing; scripts/test-setup.sh 2 installs them", allow_module_level=True)
 sys.path.append(str(DIRECTORY))
 cpython: Any = importlib.import_module("test_concurrent_futures")
 # calls of 6 s must exceed timeouts of 5 s, and quick calls must not: scale both times for slow machines
@@ -107,6 +107,6 @@ def results() -> Iterator[dict[str, Future[unittest.TestResult]]]:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id().rpartition("__.")[2])
 def test_cpython(case: unittest.TestCase, results: dict[str, Future[unittest.TestResult]]):
     if reason := SKIPPED.get(case._testMethodName):
-        pytest.skip(reason)
+        pytest.skip(f"not applicable: {reason}")
     result = results[case.id()].result()
     assert result.wasSuccessful(), (result.failures + result.errors)[0][1]

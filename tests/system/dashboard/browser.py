@@ -21,7 +21,7 @@ _FLAGS.append("--host-resolver-rules=MAP plain.test 127.0.0.1, MAP * ~NOTFOUND, 
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    assert PROGRAM, "chromium is not installed; run scripts/test-setup.sh"
+    assert PROGRAM, "chromium is not installed; run scripts/test-setup.sh 2"
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as driver, driver.chromium.launch(executable_path=PROGRAM, args=_FLAGS) as browser:
         yield browser

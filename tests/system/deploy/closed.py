@@ -1,4 +1,4 @@
-"""Checks for `make deploy_test` that a deployment is closed, to callers without a token and to its own tasks."""
+"""Checks for live.py that a deployment is closed, to callers without a token and to its own tasks."""
 
 import json
 from typing import Final, NamedTuple

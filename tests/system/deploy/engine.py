@@ -1,4 +1,4 @@
-"""A docker engine for `make deploy_test`, and the base images of our images.
+"""A docker engine for `make test-all ONLY=docker`, and the base images of our images.
 
 If no docker engine runs on this machine, root on Debian gets a private one in its own namespaces. If no registry can
 be reached, the base images are built from Debian packages.

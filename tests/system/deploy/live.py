@@ -1,6 +1,8 @@
 """Tests the image, docker-compose clusters and the pods of the helm chart with real containers, and injects faults.
 
-    make deploy_test
+    make test-all ONLY=docker
+
+`.ci/run` runs only the first steps, which deploy three masters and one executor: `--only 3m1e`.
 
 The test stops everything that it has started. With `--where-possible`, it succeeds if this machine cannot run a
 docker engine, or is too slow to finish within `--within` seconds.
@@ -333,8 +335,9 @@ def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
     cluster.compose("exec", "-T", "-e", f"TIFLOW_TOKEN={token}", cluster.masters[0], "/tiflow", "job", "list")
 
 
+#: "compose" continues with the cluster that "3m1e" has deployed.
 STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
-    "compose": (
+    "3m1e": (
         deploy_cluster,
         refuse_strangers,
         keep_keys_private,
@@ -343,6 +346,8 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         read_results_outside_the_network,
         kill_leader,
         pause_mysql,
+    ),
+    "compose": (
         scale_out,
         disconnect_executor,
         upgrade,
@@ -355,6 +360,14 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
     ),
     "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
 }
+
+
+def steps_of(only: str | None) -> list[Callable[[Cluster], None]]:
+    if only is None:
+        return list(chain(*STEPS.values()))
+    if only == "compose":
+        return [*STEPS["3m1e"], *STEPS["compose"]]
+    return list(STEPS[only])
 
 
 def _remove_files() -> None:
@@ -379,14 +392,14 @@ def main(argv: Sequence[str]) -> int:
             docker = stack.enter_context(engine())
             mysql = base_images(docker)
             build(docker)
-            if options.only != "chart":
+            if options.only in (None, "compose"):
                 build(docker, "build-local", LOCAL_IMAGE)
             passed += 1
             docker.network("own")
             cluster = Cluster(docker, mysql)
             stack.callback(cluster.stop)
             stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
-            for step in STEPS[options.only] if options.only else chain(*STEPS.values()):
+            for step in steps_of(options.only):
                 step(cluster)
                 passed += 1
                 log(f"ok: {step.__name__.replace('_', ' ')}")

@@ -1,4 +1,4 @@
-"""A client outside the network of the containers, for `make deploy_test`. It reaches one published port of a master.
+"""A client outside the network of the containers, for live.py. It reaches one published port of a master.
 
 python -m tests.system.deploy.outside ADDRESS HTTP_ADDRESS CA_PATH TOKEN
 """

@@ -1,4 +1,4 @@
-"""A docker-compose cluster for `make deploy_test`, and jobs whose tasks write marks."""
+"""A docker-compose cluster for `make test-all ONLY=docker`, and jobs whose tasks write marks."""
 
 import json
 import sys

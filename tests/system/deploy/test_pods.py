@@ -1,4 +1,4 @@
-"""Tests of `check_marks`, on which `make deploy_test` relies to find overlapping attempts."""
+"""Tests of `check_marks`, on which `make test-all ONLY=docker` relies to find overlapping attempts."""
 
 import pytest
 

@@ -1,7 +1,7 @@
 """Tests of run-engine.sh: its docker commands and its error messages.
 
 The tests use a fake docker, which logs its calls. docker-compose is real as far as it only reads files; the commands
-that need an engine are fake. `make deploy_test` uses a real engine.
+that need an engine are fake. `make test-all ONLY=docker` uses a real engine.
 """
 
 import os

@@ -16,7 +16,7 @@ def tool(name: str) -> str:
     """Return the path of a program. If it is missing, skip the test, or fail it in CI."""
     path = TOOLS / name
     if not path.exists():
-        script = "test-setup.sh" if name == "promtool" else "deploy-tools.sh"
+        script = "test-setup.sh 2" if name == "promtool" else "deploy-tools.sh"
         if os.environ.get("CI"):
             pytest.fail(f"{path} is missing: run scripts/{script}")
         pytest.skip(f"{path} is missing: run scripts/{script}")

@@ -1,4 +1,4 @@
-"""Runs clients in a Python for Windows, under wine, against a cluster on Linux: `make windows_test`."""
+"""Runs clients in a Python for Windows, under wine, against a cluster on Linux: `make test-all ONLY=windows`."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
 """An outage of the metadata database does not affect scheduling, and afterwards no data is missing in the database.
 
-TIFLOW_OUTAGE_S: minimum duration of the outage in seconds (`make chaos-metadata`: 60).
+TIFLOW_OUTAGE_S: minimum duration of the outage in seconds (`make test-all ONLY=long-faults`: 60).
 """
 
 import os

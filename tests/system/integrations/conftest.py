@@ -1,4 +1,5 @@
-"""Tests with other programs. Their files are named with_*.py, so that only `make integrations_test` collects them."""
+"""Tests with other programs. They need their own virtual environment, so their files are named with_*.py,
+which only `make test-all ONLY=integrations` collects."""
 
 import os
 import subprocess

@@ -1,6 +1,6 @@
 """Tests the helm chart on a real Kubernetes: a private cluster with one node, or an existing cluster.
 
-    make k8s_test
+    make test-all ONLY=k8s
 
 The test removes everything that it has created.
 """
@@ -26,7 +26,7 @@ from tests.system.k8s.release import CHART, HERE, TIMEOUT, Release
 from tests.system.k8s.steps import STEPS
 
 NODE: Final = str(HERE / "node.sh")
-INSTEAD: Final = "use another cluster with K8S_ARGS=--existing (docs/testing.md)"
+INSTEAD: Final = "use another cluster with ARGS=--existing (docs/testing.md)"
 
 
 @contextmanager

@@ -14,7 +14,7 @@ script=$(readlink -f "$0")
 here=$(dirname "$script")
 verb=$1 dir=$(readlink -m "$2")
 shift 2
-PATH=$(readlink -m "$here/../../.tools/k8s/bin"):$PATH:/usr/sbin
+PATH=$(readlink -m "$here/../../../.tools/k8s/bin"):$PATH:/usr/sbin
 export KUBECONFIG=$dir/super-admin.conf CONTAINERD_NAMESPACE=k8s.io
 ADDRESS=10.200.0.1 SERVICES=10.96.0.0/16 # node/ repeats the address
 CONTROLLERS=(cpu cpuacct cpuset memory devices freezer blkio pids)

@@ -126,7 +126,7 @@ def test_a_late_write_of_a_deposed_leader_is_refused_even_for_the_same_attempt(e
 def test_a_write_that_waits_for_the_fence_of_its_successor_is_refused(engine: sa.Engine) -> None:
     """The transaction of the successor has begun first, so it takes precedence."""
     if engine.dialect.name == "sqlite":
-        pytest.skip("SQLite locks the whole file")
+        pytest.skip("not applicable: SQLite locks the whole file")
     store, first = Checkpoints(engine, CLUSTER, 1), Holder(1, "", 1)
     store.raise_fence(first)
 

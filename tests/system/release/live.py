@@ -1,6 +1,6 @@
 """Builds a release from a copy of the checkout, and installs each file as its users would, without a network.
 
-    make release_test
+    make test-all ONLY=release
 
 With `--where-possible`, the test succeeds if this machine cannot run it, or cannot finish within `--within` seconds.
 """

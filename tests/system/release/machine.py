@@ -1,4 +1,4 @@
-"""What `make release_test` needs from the machine: programs, emulation, base images and a docker engine."""
+"""What `make test-all ONLY=release` needs from the machine: programs, emulation, base images and a docker engine."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tests what `make release` refuses before it builds anything. `make release_test` tests the rest."""
+"""Tests what `make release` refuses before it builds anything. `make test-all ONLY=release` tests the rest."""
 
 from pathlib import Path
 

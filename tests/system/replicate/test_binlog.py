@@ -221,7 +221,7 @@ def test_unusual_transactions_are_decoded_or_reported(source: Source, case: str,
     assert outline(source.events(start, lambda _: False)) == unwanted + " |"
 
 
-@pytest.mark.skipif(not MYSQL_ROOT, reason="only MySQL has tags")
+@pytest.mark.skipif(not MYSQL_ROOT, reason="not applicable: only MySQL has tags")
 def test_gtids_with_tags_need_positions(source: Source) -> None:
     by_gtid, by_offset = source.position(), source.position(use_gtid=False)
     with source.stream(by_gtid) as stream:
@@ -234,7 +234,7 @@ def test_gtids_with_tags_need_positions(source: Source) -> None:
     source.run(RESET)
 
 
-@pytest.mark.skipif(not MYSQL_ROOT, reason="only MySQL sends heartbeats for what it skips")
+@pytest.mark.skipif(not MYSQL_ROOT, reason="not applicable: only MySQL sends heartbeats for what it skips")
 def test_a_stream_is_not_idle_before_its_first_transaction(source: Source) -> None:
     start = source.position()
     source.run(insert(1))

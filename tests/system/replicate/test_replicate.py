@@ -1,4 +1,4 @@
-"""A small version of `make chaos-replicate`: the target equals the source, whichever process is killed."""
+"""A small version of `make test-all ONLY=replicate`: the target equals the source, whichever process is killed."""
 
 from collections.abc import Callable
 from random import Random

@@ -548,7 +548,7 @@ def test_a_repair_keeps_the_rows_of_a_statement_that_a_filter_has_skipped(job: R
     assert job.rows("d.t") == [(1,), (6,)]
 
 
-@pytest.mark.skipif(bool(MYSQL_ROOT), reason="only MariaDB has these")
+@pytest.mark.skipif(bool(MYSQL_ROOT), reason="not applicable: only MariaDB has these")
 def test_uuids_and_bytes_that_are_not_utf_8_arrive_unchanged(job: Replication):
     job.source.run("""
         CREATE TABLE t (id UUID PRIMARY KEY, ip INET6); INSERT INTO t VALUES (UUID(), '::1'), (UUID(), NULL);
@@ -562,7 +562,7 @@ def test_uuids_and_bytes_that_are_not_utf_8_arrive_unchanged(job: Replication):
     assert job.rows("d.u", "HEX(b), HEX(v)") == [("FFFE", "EDA080")]
 
 
-@pytest.mark.skipif(not MYSQL_ROOT, reason="only MySQL has gtid_purged")
+@pytest.mark.skipif(not MYSQL_ROOT, reason="not applicable: only MySQL has gtid_purged")
 def test_transactions_that_are_in_no_binary_log_stop_the_follower(job: Replication, monkeypatch):
     monkeypatch.setattr(follower, "EXPECT_S", 0.2)
     job.start()

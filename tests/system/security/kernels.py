@@ -1,4 +1,4 @@
-"""Runs tests/system/security/test_sandbox.py on the kernels of Debian, in qemu: `make sandbox_test`.
+"""Runs tests/system/security/test_sandbox.py on the kernels of Debian, in qemu: `make test-all ONLY=sandbox`.
 
 The guest sees the files of this machine, and keeps its changes in memory."""
 

@@ -1,6 +1,6 @@
 """Attacks of tasks on real executors, for each level, user and kind of kernel.
 
-The label of the executor says which attacks must fail, so these tests run on any kernel (`make sandbox_test`)."""
+The label of the executor says which attacks must fail, so these tests run on any kernel (see kernels.py)."""
 
 # ruff: noqa: ASYNC240  a test may block
 

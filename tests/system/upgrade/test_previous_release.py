@@ -123,7 +123,7 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
 ):
     """With a single master, no process of the new release sees the downgrade."""
     if applied(old, b"")[0] == FORMAT:
-        pytest.skip("the previous release has the same format")
+        pytest.skip("not applicable: the previous release has the same format")
     cluster = new_cluster(masters=1, executors=0, patches={"m1": patch(old)})
 
     def hours_left(at_hour: int) -> int:
@@ -166,7 +166,7 @@ def test_old_callers_are_accepted_until_auth_is_required(
     new_cluster: Callable[..., Cluster], old: Path, monkeypatch: pytest.MonkeyPatch, tls: bool
 ):
     if (old / "tiflow" / "security").exists():
-        pytest.skip("the previous release has roles")
+        pytest.skip("not applicable: the previous release has roles")
     with monkeypatch.context() as context:
         context.setattr(harness, "Principal", lambda kind, name, *_: Principal(UNVERIFIED, name))
         cluster = new_cluster(masters=1, executors=1, tls=tls, patches=dict.fromkeys(("m1", "e1"), patch(old)))

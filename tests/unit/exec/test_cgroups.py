@@ -245,7 +245,7 @@ async def test_an_attempt_that_exceeds_its_memory_limit_is_killed_with_an_error_
     start, leader, tasks, cgroup
 ):
     if "memory" not in (cgroup / "cgroup.controllers").read_text().split():
-        pytest.skip("the memory controller of version 2 is not available")
+        pytest.skip("not applicable: the memory controller of version 2 is not available")
     await start(leader, limits={"cgroup": str(cgroup)})
     limits = Limits(memory_bytes=64 * MIB)
     take = f"x = bytearray({256 * MIB}); x[::4096] = x[::4096]"

@@ -31,6 +31,6 @@ def test_a_task_cannot_send_descriptors_to_the_agent():
         try:
             ours.getsockopt(socket.SOL_SOCKET, procs.SO_PASSRIGHTS)
         except OSError:
-            pytest.skip("needs Linux 6.16")
+            pytest.skip("not applicable: needs Linux 6.16")
         with pytest.raises(PermissionError):
             socket.send_fds(theirs, [b"."], [theirs.fileno()])

@@ -248,12 +248,12 @@ def entries(data: bytes) -> Iterator[bytes]:
 def rewrite() -> None:
     """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
     job masters, pruned jobs."""
-    released = (HERE.parent / "upgrade/previous").read_text().strip()
-    listed = subprocess.run(["git", "ls-tree", released, f"sched-format-{FORMAT}.log"], cwd=HERE, capture_output=True)
-    if listed.returncode or listed.stdout:
+    repository = HERE.parents[2]
+    released = (repository / "tests/system/upgrade/previous").read_text().strip()
+    listed = subprocess.run(["git", "ls-tree", "-r", released, "tests"], cwd=repository, capture_output=True)
+    if listed.returncode or f"/sched-format-{FORMAT}.log".encode() in listed.stdout:
         sys.exit(
-            f"format {FORMAT} is that of the last release (tests/system/upgrade/previous), "
-            "whose masters would end at a new "
+            f"format {FORMAT} is that of the last release, whose masters would end at a new "
             f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/commands.py, and use it in `Since` and `since`"
         )
     recorder = Recorder()

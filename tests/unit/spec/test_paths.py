@@ -1,4 +1,4 @@
-"""The paths of a Windows client. `make windows_test` uses them with a cluster."""
+"""The paths of a Windows client. `make test-all ONLY=windows` uses them with a cluster."""
 
 import ntpath
 import os

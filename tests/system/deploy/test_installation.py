@@ -1,4 +1,4 @@
-"""Tests of install.sh with real wheels and processes. They take minutes, so only `make install_test` runs them."""
+"""Tests of install.sh with real wheels and processes. They take minutes."""
 
 import fcntl
 import hashlib
@@ -19,6 +19,8 @@ import pytest
 from tests.support.cluster import eventually
 from tests.support.ports import free_ports
 from tests.system.deploy.tools import ENGINE, REPOSITORY
+
+pytestmark = pytest.mark.tier(3)
 
 OLD, NEW = "1.9.0", "1.10.0"
 WITHIN_S = 120

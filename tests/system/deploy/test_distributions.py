@@ -1,4 +1,4 @@
-"""Installs tiflow and tiflow-client with pip, and resolves them for other systems: `make install_test`."""
+"""Installs tiflow and tiflow-client with pip, and resolves them for other systems."""
 
 import subprocess
 import sys
@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.cluster import REPOSITORY
 from tests.system.clients.test_small_client import CLIENT
+
+pytestmark = pytest.mark.tier(3)
 
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet")
 

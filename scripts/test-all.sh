@@ -1,0 +1,131 @@
+#!/usr/bin/env bash
+# The third tier of tests: `make test-all`. Runs every part, continues after a failure, and lists the results at the end.
+# A part that cannot run on this machine fails. `make test-all ONLY=docker ARGS="--only chart"` runs one part with
+# arguments, and `make test-all ONLY=help` lists the parts.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export CI=true
+python=.venv/bin/python
+pytest=(-m pytest "--tiers=1,2,3")
+
+part_check() { # style, formatting, types and import rules
+    scripts/test-setup.sh 2
+    make --no-print-directory check web-check
+}
+
+part_pytest() { # the tests of all three tiers, with new Hypothesis examples
+    scripts/test-setup.sh 3
+    scripts/deploy-tools.sh
+    scripts/pytest-parallel.sh --tiers=1,2,3 -o faulthandler_timeout=0 "$@"
+}
+
+part_seeds() { # new seeds for the simulations, and 2,000 new examples for the state machine
+    make --no-print-directory sim
+    TIFLOW_HYPOTHESIS_EXAMPLES=2000 $python "${pytest[@]}" -o faulthandler_timeout=0 tests/unit/sched/test_machine.py
+}
+
+part_mutants() { # the tests of the scheduler must notice each planted mistake
+    $python tests/unit/mutants.py "$@"
+}
+
+part_rest() { # generated requests to the REST API, with schemathesis
+    $python -m tests.system.rest "$@"
+}
+
+part_chaos() { # two minutes of partitions, full disks, power failures and wrong clocks
+    scripts/test-setup.sh 3
+    $python -m tests.system.chaos "$@"
+}
+
+part_long-faults() { # MariaDB is down for a minute, and durable jobs are killed for three minutes
+    scripts/test-setup.sh 1
+    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 $python "${pytest[@]}" -o faulthandler_timeout=0 -s \
+        -k "database or durable_faults" tests/system/faults/test_database_outage.py \
+        tests/system/framework/test_framework.py tests/system/faults/test_durable_faults.py "$@"
+}
+
+part_replicate() { # replicate 10,000,000 rows under load while processes and databases are killed
+    scripts/test-setup.sh 1
+    $python -m tests.system.replicate.chaos "$@"
+}
+
+part_mysql() { # the metadata database and replicate with MySQL 9 instead of MariaDB
+    scripts/mysql-server.sh
+    TIFLOW_TEST_MYSQL=$PWD/.tools/mysql $python "${pytest[@]}" tests/system/metadata tests/system/replicate \
+        tests/system/faults/test_database_outage.py tests/system/storage/test_{disaster,retention,checkpoints}.py "$@"
+}
+
+part_pythons() { # the unit tests with each installed Python from 3.12 on
+    scripts/other-pythons.sh "$@"
+}
+
+part_lowest() { # a small cluster with the lowest versions that pyproject.toml allows
+    scripts/test-setup.sh 1
+    scripts/lowest-versions.sh "$@"
+}
+
+part_integrations() { # Jupyter, Dask, Prefect, and the programs of docs/compare.md
+    make --no-print-directory .tools/integrations/.installed
+    .tools/integrations/bin/python "${pytest[@]}" -o faulthandler_timeout=0 -o 'python_files=with_*.py' \
+        tests/system/integrations "$@"
+}
+
+part_windows() { # the client with a Python for Windows, under wine
+    scripts/test-setup.sh 3
+    scripts/windows-python.sh
+    $python "${pytest[@]}" -o faulthandler_timeout=0 tests/system/deploy/windows.py "$@"
+}
+
+part_sandbox() { # the sandbox on the kernels of Debian 12 and 13, in qemu
+    $python -m compileall -q tiflow tests
+    $python -m tests.system.security.kernels "$@"
+}
+
+part_docker() { # the image, all docker-compose clusters, and the pods of the chart on a Docker engine
+    scripts/deploy-tools.sh
+    $python -m tests.system.deploy.live "$@"
+}
+
+part_k8s() { # the helm chart on a Kubernetes with one node
+    scripts/deploy-tools.sh
+    $python -m tests.system.k8s.live "$@"
+}
+
+part_release() { # build a release, and install each of its files without a network
+    scripts/deploy-tools.sh
+    $python -m tests.system.release.live "$@"
+}
+
+list_parts() {
+    sed -n 's/^part_\([a-z0-9-]*\)() { # /\1\t/p' scripts/test-all.sh | expand -t 14
+}
+
+if [ $# -gt 0 ]; then
+    name=$1
+    shift
+    if declare -F "part_$name" >/dev/null; then
+        "part_$name" "$@"
+    elif [ "$name" = help ]; then
+        list_parts
+    else
+        printf 'There is no part "%s". The parts are:\n%s\n' "$name" "$(list_parts)" >&2
+        exit 2
+    fi
+    exit
+fi
+
+results=()
+status=0
+for name in $(list_parts | cut -d ' ' -f 1); do
+    echo "---- $name"
+    began=$SECONDS
+    # Use a new process, because bash ignores `set -e` in a function that is called as a condition.
+    if scripts/test-all.sh "$name"; then
+        results+=("passed  $name ($((SECONDS - began)) s)")
+    else
+        results+=("FAILED  $name; to repeat it: make test-all ONLY=$name")
+        status=1
+    fi
+done
+printf '%s\n' "${results[@]}"
+exit $status
