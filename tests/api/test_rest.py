@@ -53,8 +53,9 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
         for size in (1, 2, 5_000):
             ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
             assert "".join(id[1] for id in ids if id[0] == "p") == numbers
-    first = http("GET", "jobs?project=paged&state=Paused&page_size=1")
-    assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
+    first = http("GET", "jobs?state=Paused&page_size=1")
+    assert first["total"] == len(http.all("jobs?state=Paused", "jobs", "id")) >= 3
+    assert http.send("GET", f"jobs?page_token={first['next_page_token']}")[0] == 400
 
 
 def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
