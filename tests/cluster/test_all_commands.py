@@ -1,6 +1,7 @@
 """What holds for every command: exit codes, the schema of its JSON, the other formats, and a fast start."""
 
 import json
+import math
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -58,6 +59,10 @@ def test_each_command_has_a_line():
 def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, monkeypatch: pytest.MonkeyPatch):
     cluster: Cluster = new_cluster(commands.new_cluster(tmp_path, tls=True))
     monkeypatch.chdir(cluster.directory)
+    # `doctor` must not judge the speed of this machine
+    monkeypatch.setattr("tiflow.client.doctor.host_checks.FSYNC_FAIL_MS", math.inf)
+    for limit in ("CONTACT_S", "ANSWER_S", "PORT_S"):
+        monkeypatch.setattr(f"tiflow.client.doctor.facts.{limit}", 60.0)
     for name, value in cluster.client_environment().items():
         monkeypatch.setenv(name, value)
 
@@ -67,8 +72,7 @@ def test_each_command_has_its_exit_code_and_formats(new_cluster, run, tmp_path, 
         else:
             done = cluster.cli(*args, "--json", input=line.stdin)
             code, out, err = done.returncode, done.stdout, done.stderr
-        is_slow_disk = args == ["doctor"] and code == 1 and "fsync" in run("doctor", "-q")[1].split()
-        assert code == line.code or is_slow_disk, f"{line.text}: {out} {err}"
+        assert code == line.code, f"{line.text}: {out} {err}"
         records = out.splitlines()
         assert len(records) == 1 or (line.is_stream and records), line.text
         for record in records:  # the round trip finds keys that the schema lacks

@@ -17,7 +17,7 @@ def test_checkpoints_survive_the_leader_and_are_deleted_with_the_job(
     url = mysql.create_database("checkpoints")
     cluster = new_cluster(masters=3, executors=1, metadata_url=url)
     client = cluster.client()
-    job = client.run_command(["sleep", "60"], id="j")
+    job = client.run_command(["sleep", "600"], id="j")
     first = client.checkpoints("j", attempt=1, uid=job.uid)
     first.put("epoch", b"1")
     first.put("shard/0", b"x" * 100_000)

@@ -175,9 +175,12 @@ def test_a_sleep_is_no_waiting_time_in_the_metrics(cluster: Cluster):
         tiflow.sleep(1)
 
     client, before_s = cluster.client(), waited_s()
-    client.start(client.deploy(nap).name).result()
+    job = client.start(client.deploy(nap).name)
+    job.result()
+    info = client.wait(job.id)
 
-    assert waited_s() - before_s < 0.8
+    awake_ms = info.ended_at_ms - info.submitted_at_ms - 1_000
+    assert round((waited_s() - before_s) * 1_000) <= awake_ms
 
 
 def test_a_waiting_job_is_healthy_and_shows_its_steps_and_all_its_output(cluster: Cluster):

@@ -61,7 +61,7 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     client.checkpoints("half", attempt=3).put("epoch", b"7")
     client.run_command(["sleep", "0.3"], count=5, id="paused")
     client.pause("paused")
-    client.run_command(["sleep", "60"], count=5, id="canceled")
+    client.run_command(["sleep", "600"], count=5, id="canceled")
     client.cancel("canceled")
     client.run_command(["true"], id="gone")
     client.wait("gone", timeout_s=20)
@@ -143,7 +143,7 @@ def test_a_backup_of_a_running_cluster_is_restored_as_another_cluster(
     one = new_cluster(masters=3, executors=1)
     client = one.client()
     client.run_python("operator:neg", [1, 2], id="done").wait(timeout_s=20)
-    client.run_command(["sleep", "60"], count=2, id="running")
+    client.run_command(["sleep", "600"], count=2, id="running")
     eventually(lambda: client.get("running").running)
     file = str(tmp_path / "online.backup")
     follower = next(name for name in one.masters if name != one.wait_leader())
@@ -184,6 +184,6 @@ def assert_foreign_executors_are_refused(address: str) -> None:
     with channel_of("executor", address) as channel:
         for incarnation, gone in ((0, False), (7, False), (7, True)):
             hello.incarnation, hello.gone = incarnation, gone
-            answer = next(rpc.SessionsStub(channel).Session(iter([pb.ExecutorMessage(hello=hello)]), timeout=10))
+            answer = next(rpc.SessionsStub(channel).Session(iter([pb.ExecutorMessage(hello=hello)]), timeout=60))
             assert answer.WhichOneof("body") == "refused"
             assert "the executor belongs to other" in answer.refused.reason

@@ -19,10 +19,9 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.local import LocalKey
 
 WORK = [str(Path(marks.__file__).parent)]
-TTL_S = 3.0
-CONFIG = {"keepalive-ttl": "3s", "keepalive-interval": "300ms"}
+TTL_S = 3.0 * SLOWDOWN
+CONFIG = {"keepalive-ttl": f"{TTL_S}s", "keepalive-interval": "300ms"}
 LONG_LEASE = {"keepalive-ttl": "600s"}  #: so long that the leader can react only to a report of the death
-LOST_S = TTL_S * 1.1 + 0.5 + 1.0  #: TTL, margin, and one second to place and start the task
 
 NewCluster = Callable[..., Cluster]
 
@@ -47,57 +46,72 @@ def assert_no_task_ran_twice_at_once(file: Path) -> None:
             assert ended < began, f"task {index}: attempt {one} ended {ended - began:.3f} s after attempt {two} began"
 
 
+class HeldJob:
+    """A job whose tasks run until the test calls `finish`. The constructor returns when all tasks have started."""
+
+    def __init__(self, client: tiflow.Client, directory: Path, count: int, **options: Any) -> None:
+        self.file = directory / "marks"
+        self.gate = directory / "gate"
+        item = [str(self.file), str(self.gate)]
+        self.handle = client.run_python("marks:hold_until", [item] * count, path=WORK, **options)
+        eventually(lambda: len(spans(self.file)) == count)
+
+    def executor_of_first_task(self) -> str:
+        return self.handle.tasks()[0].executor
+
+    def wait_for_restart_of_first_task(self) -> None:
+        eventually(lambda: (0, 2) in spans(self.file), within_s=30)
+
+    def finish(self) -> list[int]:
+        """Let the tasks end, and check that no attempts overlapped. Return the last attempt of each task."""
+        self.gate.touch()
+        attempts = [result.value for result in self.handle.results()]
+        assert_no_task_ran_twice_at_once(self.file)
+        return attempts
+
+
 def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    cluster = new_cluster(slots=2)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 4.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
+    """The new leader does not wait for any lease. `bench_cluster.py` measures how long the failover takes."""
+    cluster = new_cluster(slots=2, master_config=LONG_LEASE)
+    client = cluster.client()
+    job = HeldJob(client, tmp_path, count=2)
 
     cluster.kill(cluster.wait_leader())
-    killed = time.monotonic()
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
 
-    assert time.monotonic() - killed < 3.0 * SLOWDOWN
-    assert [result.value for result in job.results()] == [1, 1], "the running attempts were not restarted"
-    assert set(spans(file)) == {(0, 1), (1, 1)}
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
+    cluster.wait_executors(2)
+    assert job.finish() == [1, 1], "the running attempts were not restarted"
+    assert set(spans(job.file)) == {(0, 1), (1, 1)}
 
 
 def test_the_tasks_of_an_executor_that_is_killed_run_elsewhere_at_once(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=3, master_config=LONG_LEASE)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 2.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
-    lost, executor = next((task.index, task.executor) for task in job.tasks())
+    job = HeldJob(cluster.client(), tmp_path, count=2)
 
-    cluster.kill(executor)
-    eventually(lambda: (lost, 2) in spans(file))
+    cluster.kill(job.executor_of_first_task())
+    job.wait_for_restart_of_first_task()
 
-    assert sorted(result.value for result in job.results()) == [1, 2]
-    assert_no_task_ran_twice_at_once(file)
+    assert job.finish() == [2, 1]
 
 
 def test_an_executor_that_is_killed_can_be_started_again_at_once(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=1, master_config=LONG_LEASE)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 1.0]], path=WORK)
-    eventually(lambda: len(spans(file)) == 1)
+    job = HeldJob(cluster.client(), tmp_path, count=1)
 
     cluster.kill("e1")
     cluster.restart("e1")
-    eventually(lambda: (0, 2) in spans(file))
+    job.wait_for_restart_of_first_task()
 
-    assert [result.value for result in job.results()] == [2]
-    assert_no_task_ran_twice_at_once(file)
+    assert job.finish() == [2]
 
 
-def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, file: Path) -> tiflow.JobHandle:
+def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, directory: Path) -> HeldJob:
     """Run a job whose only task ends on e1 while the only master is paused, and so does not know it."""
-    job = client.run_python("marks:hold", [[str(file), 0.5]], path=WORK)
-    eventually(lambda: len(spans(file)) == 1)
+    job = HeldJob(client, directory, count=1)
     cluster.pause("m1")
-    eventually(lambda: any(line["event"] == "end" for line in marks.read(file)))
+    job.gate.touch()
     path = str(cluster.data_dir("e1") / "journal")
     eventually(lambda: any(event.kind == "succeeded" for batch in journal.read(path)[1] for event in batch.events))
     return job
@@ -106,32 +120,32 @@ def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, file: Pat
 def test_a_finished_task_is_not_repeated_if_the_agent_dies_before_the_leader_knows_it(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    cluster = new_cluster(masters=1, executors=1)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = finish_while_master_hangs(cluster, client, file)
+    cluster = new_cluster(masters=1, executors=1, master_config=LONG_LEASE)
+    client = cluster.client()
+    job = finish_while_master_hangs(cluster, client, tmp_path)
 
     cluster.kill("e1")
     cluster.resume("m1")
     eventually(lambda: {executor.state for executor in client.executors()} == {"gone"})
 
-    assert [result.value for result in job.results()] == [1]
-    assert set(spans(file)) == {(0, 1)}
+    assert job.finish() == [1]
+    assert set(spans(job.file)) == {(0, 1)}
 
 
 def test_a_finished_task_that_the_leader_does_not_know_is_reported_by_the_next_agent(
     new_cluster: NewCluster, tmp_path: Path
 ):
     cluster = new_cluster(masters=1, executors=1, master_config=LONG_LEASE)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = finish_while_master_hangs(cluster, client, file)
+    client = cluster.client()
+    job = finish_while_master_hangs(cluster, client, tmp_path)
 
     cluster.kill_host("e1")
     cluster.resume("m1")
     cluster.restart("e1")
     cluster.wait_executors(1)
 
-    assert [result.value for result in job.results()] == [1]
-    assert set(spans(file)) == {(0, 1)}
+    assert job.finish() == [1]
+    assert set(spans(job.file)) == {(0, 1)}
 
 
 def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluster: NewCluster):
@@ -143,7 +157,7 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
     def report(**hello: Any) -> str:
         message = pb.Hello(uid=executor.uid, gone=True, **hello)
         text = reporter.encode_report([cluster.addresses["m1"]], message, "", LocalKey.load("executor", "e1"))
-        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 5)
+        return reporter.deliver(msgspec.json.decode(text, type=reporter.Report), time.monotonic() + 60)
 
     for incarnation in (0, executor.incarnation - 1, executor.incarnation + 1):
         assert report(incarnation=incarnation, cluster_id=cluster_id) == "expired"
@@ -151,86 +165,77 @@ def test_a_report_of_the_death_of_another_incarnation_changes_nothing(new_cluste
 
     (after,) = client.executors()
     assert (after.state, after.incarnation) == ("alive", executor.incarnation)
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
 
 
 def test_a_canceled_function_ends_before_its_grace_period_is_over(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(masters=1, executors=1)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 60.0]], path=WORK)
-    eventually(lambda: len(spans(file)) == 1)
+    job = HeldJob(cluster.client(), tmp_path, count=1, grace_s=600)
 
-    client.cancel(job.id)
-    canceled = time.monotonic()
+    job.handle.cancel()
 
-    assert job.wait(timeout_s=20).state == "Canceled"
-    assert time.monotonic() - canceled < 4.0, "it would be killed after 5 s"
+    assert job.handle.wait(timeout_s=60).state == "Canceled"
 
 
 def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(masters=1, executors=2)
-    client, file = cluster.client(), tmp_path / "marks"
-    running = client.run_python("marks:hold", [[str(file), 3.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
+    cluster = new_cluster(masters=1, executors=2, executor_config={"drain-timeout": "600s"})
+    client = cluster.client()
+    running = HeldJob(client, tmp_path, count=2)
 
     cluster.signal("e1", signal.SIGTERM)
     eventually(lambda: {e.name: e.state for e in client.executors()}["e1"] == "draining")
     more = client.run_python("marks:echo", range(50), path=WORK)
-    owners = {task.executor for task in more.tasks() if task.executor}
 
-    assert owners <= {"e2"}
-    assert all(result.ok and result.attempt == 1 for result in running.results())
+    assert {task.executor for task in more.tasks() if task.executor} <= {"e2"}
+    assert running.finish() == [1, 1]
     assert [result.value for result in more.results()] == list(range(50))
     assert cluster.wait("e1") == 0
 
 
 def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
-    cluster = new_cluster(master_config=CONFIG)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 2.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
-    lost = next(task.index for task in job.tasks() if task.executor == "e1")
+    """`bench_exec.py` measures how soon after the lease they start."""
+    cluster = new_cluster(executors=3, master_config=CONFIG)
+    job = HeldJob(cluster.client(), tmp_path, count=2)
+    executor = job.executor_of_first_task()
 
-    cluster.kill_host("e1")
-    killed = time.monotonic()
-    eventually(lambda: (lost, 2) in spans(file), within_s=20)
+    killed_s = time.monotonic()
+    cluster.kill_host(executor)
+    job.wait_for_restart_of_first_task()
 
-    assert TTL_S < time.monotonic() - killed < LOST_S * SLOWDOWN
-    assert sorted(result.value for result in job.results()) == [1, 2]
-    assert_no_task_ran_twice_at_once(file)
+    assert time.monotonic() - killed_s > TTL_S
+    assert job.finish() == [2, 1]
 
 
 def test_the_tasks_of_an_executor_that_hangs_are_killed_before_they_start_elsewhere(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    cluster = new_cluster(master_config=CONFIG)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 6.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
+    cluster = new_cluster(executors=3, master_config=CONFIG)
+    job = HeldJob(cluster.client(), tmp_path, count=2)
+    executor = job.executor_of_first_task()
 
-    cluster.pause("e1")
-    eventually(lambda: any(attempt == 2 for _, attempt in spans(file)), within_s=20)
-    cluster.resume("e1")
+    cluster.pause(executor)
+    job.wait_for_restart_of_first_task()
+    cluster.resume(executor)
 
-    assert sorted(result.value for result in job.results()) == [1, 2]
-    assert_no_task_ran_twice_at_once(file)
-    cluster.wait_executors(2)
+    assert job.finish() == [2, 1]
+    cluster.wait_executors(3)
 
 
 def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
-    client, file = cluster.client(), tmp_path / "marks"
+    client = cluster.client()
+    job = HeldJob(client, tmp_path, count=2)
     old = cluster.wait_leader()
-    job = client.run_python("marks:hold", [[str(file), 5.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
 
     cluster.pause(old)
+    old_leases_end_s = time.monotonic() + TTL_S
     cluster.wait_leader(other_than=old)
     assert client.run_python("marks:echo", range(100), path=WORK).id
     cluster.resume(old)
+    eventually(lambda: marks.read(job.file)[-1]["at"] > old_leases_end_s, every_s=0.3)
 
-    assert [result.value for result in job.results()] == [1, 1]
-    eventually(lambda: cluster.status()[old].role == "follower")
+    assert job.finish() == [1, 1]
+    eventually(lambda: cluster.status()[old].role == "follower", retry=(KeyError,))
 
 
 def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_path: Path):
@@ -251,15 +256,17 @@ def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_pa
     assert_no_task_ran_twice_at_once(file)
 
 
-def test_a_job_continues_while_one_process_after_the_other_is_killed(new_cluster: NewCluster):
+def test_a_job_continues_while_one_process_after_the_other_is_killed(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
     client = cluster.client()
-    job = client.run_python("marks:slow", [0.01] * 600, path=WORK)
+    gate = tmp_path / "gate"  # the last task waits for it, so that the job cannot end before the faults
+    job = client.run_python("marks:brief_or_gated", [None] * 599 + [str(gate)], path=WORK)
 
     for name in (cluster.wait_leader(), "e1"):
         eventually(lambda: job.info().running > 0)
         cluster.kill(name)
         cluster.restart(name)
+    gate.touch()
     results = list(job.results())
 
     assert [result.index for result in results if result.ok] == list(range(600))
@@ -271,7 +278,7 @@ def test_lost_results_are_computed_again_on_another_executor(new_cluster: NewClu
     cluster = new_cluster(executors=1, master_config=CONFIG)
     client = cluster.client()
     job = client.run_python("marks:big", [4_096] * 5, path=WORK)
-    job.wait(timeout_s=20)
+    job.wait(timeout_s=60)
 
     cluster.kill("e1")
     cluster.add_executor("e2")
@@ -297,27 +304,19 @@ def test_an_executor_that_stops_releases_tasks_that_have_not_started(new_cluster
 def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_timeout(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    cluster = new_cluster(executor_config={"drain-timeout": "300ms"})
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 4.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
+    cluster = new_cluster(master_config=LONG_LEASE, executor_config={"drain-timeout": "300ms"})
+    job = HeldJob(cluster.client(), tmp_path, count=2, grace_s=600)
 
-    began = time.monotonic()
-    assert cluster.kill("e1", signal.SIGTERM) == 0
-    stopped_s = time.monotonic() - began
-    results = list(job.results())
+    assert cluster.kill(job.executor_of_first_task(), signal.SIGTERM) == 0
 
-    assert stopped_s < 3.0 * SLOWDOWN
-    assert sorted(result.attempt for result in results) == [1, 2]
-    assert all(result.ok for result in results)
-    assert_no_task_ran_twice_at_once(file)
+    assert job.finish() == [2, 1]
 
 
 def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(new_cluster: NewCluster):
     cluster = new_cluster(executors=2, slots=1)
     client = cluster.client()
     job = client.run_python("builtins:bytes", [1_000 + index for index in range(200)])
-    job.wait(timeout_s=20)
+    job.wait(timeout_s=60)
     lost = {task.index for task in job.tasks(limit=200) if task.executor == "e1"}
     assert len(lost) > 1
 
@@ -340,18 +339,15 @@ def first_child(pid: int) -> int:
 
 def test_a_guardian_that_hangs_is_killed_and_its_tasks_run_again(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
-    client, file = cluster.client(), tmp_path / "marks"
-    job = client.run_python("marks:hold", [[str(file), 6.0]] * 2, path=WORK)
-    eventually(lambda: len(spans(file)) == 2)
-    reaper = first_child(cluster.pid("e1"))
+    job = HeldJob(cluster.client(), tmp_path, count=2)
+    reaper = first_child(cluster.pid(job.executor_of_first_task()))
     guardian = first_child(reaper)
 
     for pid in (reaper, guardian):  # the reaper would resume the guardian
         os.kill(pid, signal.SIGSTOP)
     eventually(lambda: not Path(f"/proc/{guardian}").exists())
 
-    assert sorted(result.value for result in job.results()) == [1, 2]
-    assert_no_task_ran_twice_at_once(file)
+    assert job.finish() == [2, 1]
 
 
 def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):
@@ -362,13 +358,11 @@ def test_commands_fail_in_time_without_a_quorum(new_cluster: NewCluster):
 
     eventually(lambda: cluster.leader() is None)
     status = cluster.cli("raft", "status", "--json")
-    began = time.monotonic()
-    listed = cluster.cli("--master-addrs", cluster.addresses[leader], "job", "list", timeout_s=40)
+    listed = cluster.cli("--master-addrs", cluster.addresses[leader], "job", "list", timeout_s=30)
 
     assert status.returncode == 1
     assert listed.returncode == 7
     assert ["no quorum" in line for line in listed.stderr.splitlines()] == [True, True]  # a note, then the error
-    assert time.monotonic() - began < 30 * SLOWDOWN
 
 
 def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster):
@@ -380,7 +374,7 @@ def test_the_leadership_is_transferred_without_an_outage(new_cluster: NewCluster
 
     assert cluster.addresses[to] in done.stdout
     assert cluster.wait_leader() == to
-    assert cluster.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert cluster.client().run_command(["true"]).wait(timeout_s=60).state == "Finished"
     unknown = cluster.cli("raft", "transfer", "m9")
     assert unknown.returncode == 2
     assert "m9" in unknown.stderr
@@ -390,7 +384,7 @@ def test_every_master_takes_a_snapshot_and_can_restart_from_it(new_cluster: NewC
     cluster = new_cluster()
     client = cluster.client()
     job = client.run_python("marks:echo", range(1_000), path=WORK)
-    job.wait(timeout_s=20)
+    job.wait(timeout_s=60)
 
     cluster.cli("raft", "snapshot", check=True)
     eventually(lambda: all(status.snapshot_index > 0 for status in cluster.status().values()))
@@ -407,7 +401,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
     cluster = new_cluster(executors=1)
     client = cluster.client()
     job = client.run_python("marks:echo", range(100), path=WORK)
-    job.wait(timeout_s=20)
+    job.wait(timeout_s=60)
     wiped = next(name for name in cluster.masters if name != cluster.wait_leader())
     cluster.cli("raft", "snapshot", check=True)
 
@@ -419,7 +413,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
         if name != wiped and name != cluster.leader():
             cluster.kill(name)
 
-    assert client.run_command(["true"]).wait(timeout_s=20).state == "Finished"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished"
     assert [result.value for result in job.results()] == list(range(100))
 
 

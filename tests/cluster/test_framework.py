@@ -14,18 +14,18 @@ import pytest
 from msgspec import json
 
 from tests.cluster.fake_job import WORKERS, FakeJob
-from tests.cluster.harness import SLOWDOWN, Cluster, eventually
+from tests.cluster.harness import Cluster, eventually
 from tests.mysql import Server
 
 KILLS = int(os.environ.get("TIFLOW_KILLS", "10"))
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "4"))
-IN_CHARGE_S = 2.0
 
 NewCluster = Callable[..., Cluster]
 
 
 def test_counts_are_exact_whichever_process_dies(new_cluster: NewCluster):
-    cluster = new_cluster(executors=3, slots=3)
+    """No recovery waits for a lease. `bench_framework.py` measures how long the recoveries take."""
+    cluster = new_cluster(executors=3, slots=3, master_config={"keepalive-ttl": "600s"})
     with FakeJob(cluster) as job:
         job.wait_running()
         job.assert_exact()
@@ -79,13 +79,10 @@ def kill_executor_of_job_master(cluster: Cluster, job: FakeJob) -> None:
     on_host = {name for name, member in job.members().items() if member.executor == host}
     assert len(on_host) < len(before), "some members must run on other executors"
     cluster.kill(host)
-    began_s = time.monotonic()
-    eventually(lambda: job.attempts()["master"] > before["master"] and job.is_in_charge(), 20, every_s=0.02)
-    took_s = time.monotonic() - began_s
+    eventually(lambda: job.attempts()["master"] > before["master"] and job.is_in_charge())
     job.assert_exact()
     after = job.attempts()
     assert {name for name in before if after[name] != before[name]} == on_host
-    assert took_s < IN_CHARGE_S * SLOWDOWN * 2, "a generous limit, because the machine may be busy"
     cluster.restart(host)
     cluster.wait_executors(len(cluster.executors))
 

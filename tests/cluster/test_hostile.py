@@ -105,7 +105,7 @@ def test_data_that_is_neither_grpc_nor_http(attacked: Cluster, canary: tuple[byt
     for address in (*grpc_addresses(attacked).values(), *attacked.http_addresses.values()):
         host, _, port = address.rpartition(":")
         for payload in payloads:
-            with socket.create_connection((host, int(port)), timeout=5) as connection, suppress(OSError):
+            with socket.create_connection((host, int(port)), timeout=60) as connection, suppress(OSError):
                 connection.sendall(payload)
                 connection.shutdown(socket.SHUT_WR)
                 connection.settimeout(0.2)
@@ -118,7 +118,7 @@ def test_idle_connections_do_not_block_clients(attacked: Cluster):
         for address in (*grpc_addresses(attacked).values(), *attacked.http_addresses.values()):
             host, _, port = address.rpartition(":")
             for number in range(HALF_OPEN):
-                connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=5))
+                connection = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
                 connection.sendall((PREFACE if number % 2 else b"GET ")[: number % 24])
 
         assert attacked.client().run_command(["true"]).wait(timeout_s=20).state == "Finished"

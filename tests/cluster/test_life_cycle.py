@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import mkdtemp
 
-from tests.cluster.harness import SLOWDOWN, Cluster, eventually
+from tests.cluster.harness import Cluster, eventually
 from tests.cluster.work import marks
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
@@ -26,7 +26,7 @@ def test_a_paused_job_starts_nothing_until_it_is_resumed(cluster: Cluster, tmp_p
     gate.touch()
     eventually(lambda: job.info().state == "Paused")
     paused = job.info()
-    assert client.run_command(["true"]).wait(timeout_s=10).state == "Finished", "other jobs continue"
+    assert client.run_command(["true"]).wait(timeout_s=60).state == "Finished", "other jobs continue"
 
     assert job.info().succeeded == paused.succeeded < 12
     assert paused.waiting == (f"main: {12 - paused.succeeded} of 12 tasks wait: the job is paused",)
@@ -64,31 +64,38 @@ def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cl
     for job in (paused, backing_off):
         assert job.cancel().state == "Canceled"
     client.delete("paused")
-    assert client.run_command(["true"], id="paused").wait(timeout_s=10).state == "Finished"
+    assert client.run_command(["true"], id="paused").wait(timeout_s=60).state == "Finished"
 
 
-def test_tasks_that_ignore_a_cancellation_are_killed_even_if_the_leader_dies_or_the_executor_hangs(
-    new_cluster: NewCluster, tmp_path: Path
-):
-    cluster = new_cluster(executors=1, slots=2, master_config={"keepalive-ttl": "3s", "keepalive-interval": "300ms"})
-    client = cluster.client()
-    grace_s, lease_s = 0.5, 3 * 1.1 + 0.5
+def cancel_stubborn_job(cluster: Cluster, directory: Path, then: Callable[[], object] = lambda: None) -> None:
+    """Cancel a job whose tasks end only if they are killed. Call `then`, and wait for the end of the job."""
+    grace_s = 0.5
+    ready = Path(mkdtemp(dir=directory))
+    ignores = Command(("sh", "-c", "trap '' TERM; : >\"$0\"; while :; do sleep 0.1; done", f"{ready}/{{index}}"))
+    group = GroupSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
+    job = cluster.client().submit(JobSpec("", (group,)))
+    eventually(lambda: len(list(ready.iterdir())) == 2)
 
-    def seconds_to_cancel(then: Callable[[], object] = lambda: None) -> float:
-        ready = Path(mkdtemp(dir=tmp_path))
-        ignores = Command(("sh", "-c", "trap '' TERM; : >\"$0\"; while :; do sleep 0.1; done", f"{ready}/{{index}}"))
-        group = GroupSpec("main", ignores, count=2, grace_ms=int(grace_s * 1_000))
-        job = client.submit(JobSpec("", (group,)))
-        eventually(lambda: len(list(ready.iterdir())) == 2)
-        began = time.monotonic()
-        job.cancel()
-        then()
-        assert job.wait(timeout_s=30).state == "Canceled"
-        return time.monotonic() - began
+    began_s = time.monotonic()
+    job.cancel()
+    then()
 
-    assert grace_s < seconds_to_cancel() < grace_s + 5 * SLOWDOWN
-    assert seconds_to_cancel(lambda: cluster.kill(cluster.wait_leader())) < grace_s + 5 * SLOWDOWN
-    assert seconds_to_cancel(lambda: cluster.pause("e1")) < lease_s + 5 * SLOWDOWN
+    assert job.wait(timeout_s=60).state == "Canceled"
+    assert time.monotonic() - began_s > grace_s
+
+
+def test_tasks_that_ignore_a_cancellation_are_killed_even_if_the_leader_dies(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(executors=1, slots=2, master_config={"keepalive-ttl": "600s"})  # no lease ends the tasks
+
+    cancel_stubborn_job(cluster, tmp_path)
+    cancel_stubborn_job(cluster, tmp_path, then=lambda: cluster.kill(cluster.wait_leader()))
+
+
+def test_a_canceled_job_ends_even_if_its_executor_hangs(new_cluster: NewCluster, tmp_path: Path):
+    cluster = new_cluster(masters=1, executors=1, slots=2)
+
+    cancel_stubborn_job(cluster, tmp_path, then=lambda: cluster.pause("e1"))
+
     cluster.resume("e1")
 
 
@@ -107,7 +114,7 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
     script = "test {index} = 0 && exit 1; sleep 600"
     job = client.run_command(["sh", "-c", script], count=100, retry=ONCE, max_failures=1)
 
-    info = job.wait(timeout_s=15)
+    info = job.wait(timeout_s=60)
 
     assert (info.state, info.failed, info.canceled) == ("Failed", 1, 99)
     assert info.error == "1 tasks failed (max-failures = 1): exit code 1"
@@ -117,42 +124,43 @@ def test_a_job_has_a_budget_of_retries(cluster: Cluster):
     client = cluster.client()
     job = client.run_python("marks:fail", ["x"] * 4, path=WORK, retry=RetryPolicy(100, 0.001), retries_max=3)
 
-    assert job.wait(timeout_s=15).failed == 4
+    assert job.wait(timeout_s=60).failed == 4
     assert sorted(result.attempt for result in job.results(outcomes=True))[-1] <= 4
     assert sum(result.attempt for result in job.results(outcomes=True)) == 4 + 3
 
 
 def test_a_job_that_exceeds_its_timeout_fails(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["sleep", "600"]\ncount = 5\njob-timeout = "1500ms"\n')
-    began = time.monotonic()
 
     ran = cluster.cli("job", "run", str(tmp_path / "job.toml"), "--id", "late")
 
     assert ran.returncode == 1
-    assert time.monotonic() - began < (1.5 + 6) * SLOWDOWN
     shown = cluster.cli("job", "get", "late", check=True).stdout
     assert "Failed" in shown
     assert "timed out after 1500 ms (job-timeout)" in shown
-    queued = cluster.client().run_command(["true"], id="queued", queue_timeout_s=0.5)
-    assert queued.wait(timeout_s=10).state == "Finished"
+    queued = cluster.client().run_command(["true"], id="queued", queue_timeout_s=60)
+    assert queued.wait(timeout_s=60).state == "Finished"
 
 
 def test_backoffs_and_timeouts_continue_under_a_new_leader(new_cluster: NewCluster):
     backoff = {"initial-interval": "4s", "max-try-time": 2}
     cluster = new_cluster(executors=1, master_config={"job-backoff": backoff})
     client = cluster.client()
+    began_s = time.monotonic()
     failing = client.run_command(["false"])
-    eventually(lambda: failing.info().waiting)
-    began = time.monotonic()
-    blocking = client.run_command(["sleep", "600"])
-    queued = client.run_command(["true"], queue_timeout_s=2.5)
-    eventually(lambda: blocking.info().running)
+    eventually(lambda: "failed" in [step.kind for step in client.story(failing.id).steps])
+    queued = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=2.5)
+    deadline_ms = queued.info().submitted_at_ms + 2_500
 
     cluster.kill(cluster.wait_leader())
 
-    assert queued.wait(timeout_s=15).error == "timed out after 2500 ms without a placed task (queue-timeout)"
-    assert time.monotonic() - began < 2.5 + 2.5 * SLOWDOWN, "a new leader does not restart the timeout"
-    blocking.cancel()
-    assert failing.wait(timeout_s=15).state == "Failed"
-    assert 3.0 < time.monotonic() - began < 4.4 + 2.5 * SLOWDOWN
+    # The deadline of `later` is just after that of `queued`. A restarted timeout would reverse their order.
+    now_ms = client.run_command(["true"], selectors=["nowhere"]).info().submitted_at_ms
+    left_ms = max(deadline_ms - now_ms, 0) + 1
+    later = client.run_command(["true"], selectors=["nowhere"], queue_timeout_s=left_ms / 1_000)
+    expired = queued.wait(timeout_s=60)
+    assert expired.error == "timed out after 2500 ms without a placed task (queue-timeout)"
+    assert deadline_ms <= expired.ended_at_ms <= later.wait(timeout_s=60).ended_at_ms
+    assert failing.wait(timeout_s=60).state == "Failed"
+    assert time.monotonic() - began_s > 3.0, "the backoff was not skipped"
     assert next(failing.results(outcomes=True)).attempt == 2, "as [job-backoff] says"

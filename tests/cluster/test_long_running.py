@@ -169,5 +169,5 @@ def test_the_mirror_is_exact_through_kills_scaling_and_a_failure(new_cluster: Ne
     assert [one.name for one in job.info().members] == ["master"], "no worker may start with the old config"
     began_s = time.monotonic()
     job.restart()
-    eventually(equal, within_s=10, every_s=0.2)
+    eventually(equal, within_s=60, every_s=0.2)
     print(f"{KILLS} kills; the failed job had caught up after {time.monotonic() - began_s:.1f} s")

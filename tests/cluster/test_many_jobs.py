@@ -1,5 +1,6 @@
 """No request blocks the event loop of a master whose state is full of jobs. `pytest -s` shows the times."""
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from itertools import islice
 from typing import Any
 from uuid import uuid4
 
+import pytest
 from msgspec.structs import replace
 
 from tests.cluster.harness import SLOWDOWN, eventually
@@ -37,7 +39,11 @@ NOWHERE = GroupSpec("main", Command(("true",)), selectors=(Selector("nowhere", "
 Ask = Callable[[api.Request[Any]], Any]
 
 
-def test_each_request_takes_short_steps(new_cluster):
+@pytest.mark.parametrize(
+    "step_s_max",
+    [pytest.param(math.inf, id="answers"), pytest.param(STEP_S_MAX, id="steps", marks=pytest.mark.tier(3))],
+)
+def test_each_request_is_answered_in_short_steps(new_cluster, step_s_max: float):
     config = {"keepalive-ttl": "60s", "metadata": {"retention": "1h"}}
     cluster = new_cluster(masters=1, executors=1, patches={"m1": PATCH}, master_config=config)
     client = cluster.client(timeout_s=120)
@@ -79,13 +85,13 @@ def test_each_request_takes_short_steps(new_cluster):
             requests(ask)
         measured("a job runs", lambda: client.run_command(["true"], priority=99).wait())
         best_s = {name: min(times_s.values()) for name, times_s in steps_s.items()}
-        if max(best_s.values()) <= STEP_S_MAX:  # on a busy machine, even CPU times have outliers
+        if max(best_s.values()) <= step_s_max:  # on a busy machine, even CPU times have outliers
             break
 
     for name in sorted(best_s, key=best_s.get):
         print(f"{name:20} {best_s[name] * 1_000:5.1f} ms")
     assert api.METHODS.keys() - steps_s.keys() == NOT_SENT
-    assert {name: step_s for name, step_s in best_s.items() if step_s > STEP_S_MAX} == {}
+    assert {name: step_s for name, step_s in best_s.items() if step_s > step_s_max} == {}
 
 
 def token() -> tuple[str, int]:

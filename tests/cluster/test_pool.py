@@ -194,9 +194,9 @@ def test_a_worker_process_that_dies_fails_its_call_and_not_the_pool(client: tifl
 
 
 def test_a_call_that_times_out_fails(client: tiflow.Client, tmp_path: Path):
-    with client.executor(timeout_s=0.2, retry=RetryPolicy(attempts=1)) as pool:
+    with client.executor(timeout_s=SLOWDOWN, retry=RetryPolicy(attempts=1)) as pool:
         future = pool.submit(pooled.hold, str(tmp_path / "notes"), "a", str(tmp_path / "never"))
-        with pytest.raises(TaskFailed, match=r"timed out after 0\.2 s"):
+        with pytest.raises(TaskFailed, match=f"timed out after {SLOWDOWN:g} s"):
             future.result(LONG_S)
         assert notes(tmp_path / "notes") == ["a", "a-stopped"]
 

@@ -39,7 +39,7 @@ def test_one_master_is_replaced_by_three(new_cluster: Callable[..., Cluster], tm
     one = new_cluster(masters=1, executors=1)
     ended = one.client().run_python("operator:neg", KEPT, id="ended")
     assert ended.wait(timeout_s=20).state == "Finished"
-    waiting = one.client().run_command(["sleep", "60"], count=3, id="waiting")
+    waiting = one.client().run_command(["sleep", "600"], count=3, id="waiting")
     one.client().pause("waiting")
     before = one.client().get("waiting")
     stop_all(one)

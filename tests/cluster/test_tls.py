@@ -41,7 +41,7 @@ def hello(cluster: Cluster, name: str, tls: Tls, to: str) -> grpc.RpcError:
         protocol=PROTOCOL, name=cluster.addresses[name], members=members, fresh=True, session=time_ns()
     )
     with open_channel(cluster.addresses[to], tls, []) as channel, pytest.raises(grpc.RpcError) as caught:
-        next(raft_pb2_grpc.RaftStub(channel).Stream(iter([raft.Batch(hello=words)]), timeout=10))
+        next(raft_pb2_grpc.RaftStub(channel).Stream(iter([raft.Batch(hello=words)]), timeout=60))
     return caught.value
 
 
@@ -100,10 +100,10 @@ def test_the_events_of_a_job_name_the_certificate_of_each_client(secure: Cluster
     forged = ((FORWARDED, follower), (USER, b"ada"), (ON_BEHALF, api.encode((named("ada"), "::1"))))
 
     with tiflow.Client([secure.addresses[follower]], **ada._asdict()) as client:
-        client.run_command(["sleep", "60"], id="whose")
+        client.run_command(["sleep", "600"], id="whose")
     with open_channel(secure.addresses[leader], Tls(*guest), []) as channel:
         channel.unary_unary(api.path(api.CancelJob))(
-            api.encode(api.CancelJob(id="whose")), timeout=10, metadata=forged
+            api.encode(api.CancelJob(id="whose")), timeout=60, metadata=forged
         )
 
     history = {event.kind: event.by for event in secure.client().events("whose")}
@@ -128,7 +128,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
 
     def shown() -> int:
         # the handshake ends without a client certificate, after the server has shown its own
-        pem = ssl.get_server_certificate((host, int(port)), timeout=10)
+        pem = ssl.get_server_certificate((host, int(port)), timeout=60)
         return x509.load_pem_x509_certificate(pem.encode()).serial_number
 
     before = shown()
@@ -144,7 +144,7 @@ def test_certificates_are_renewed_without_a_restart(new_cluster: Callable[..., C
 def test_http_uses_tls(secure: Cluster):
     context = ssl.create_default_context(cafile=secure.tls.ca_path)
     url = f"https://{secure.http_addresses['m1']}/healthz"
-    with urllib.request.urlopen(url, context=context, timeout=10) as answer:
+    with urllib.request.urlopen(url, context=context, timeout=60) as answer:
         assert answer.read() == b"ok\n"
 
 

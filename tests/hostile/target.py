@@ -50,6 +50,9 @@ class Target:
     def connect(self, port: int) -> socket.socket:
         return self._stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT_S, (HOST, 0)))
 
+    def check_answer(self, attack: Callable[[], str], answer: str) -> None:
+        assert answer in attack()
+
     def check_steps(self, attack: Callable[[], str], answer: str) -> None:
         """Check the answer to an attack, and that it occupies no event loop for long. It is repeated if it does,
         because a garbage collection can prolong any step."""
@@ -57,7 +60,7 @@ class Target:
         while not steps_s or steps_s[-1] > STEP_S_MAX:
             assert len(steps_s) < 3, f"the longest steps of an event loop took {steps_s} s"
             self._longest_step_s()
-            assert answer in attack()
+            self.check_answer(attack, answer)
             self.cluster.status()  # all masters have finished their steps
             steps_s.append(self._longest_step_s())
         print(f"longest step: {steps_s[-1] * 1_000:.0f} ms")

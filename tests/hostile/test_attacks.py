@@ -32,6 +32,16 @@ TRUE = Command(("true",))
 NOWHERE = (Selector("nowhere", "exists"),)
 TOO_MANY = "must have at most 50000 keys and values"
 
+Check = Callable[[Callable[[], str], str], None]
+
+
+@pytest.fixture(params=["answers", pytest.param("steps", marks=pytest.mark.tier(3))])
+def check(request: pytest.FixtureRequest, target: Target) -> Check:
+    """A function that runs an attack and checks its answer. The variant `steps` also measures the event loops."""
+    if request.param == "steps":
+        return target.check_steps
+    return target.check_answer
+
 
 def array(value: Any, count: int) -> Any:
     return Raw(b"\xdd" + count.to_bytes(4, "big") + api.encode(value) * count)
@@ -77,9 +87,9 @@ REQUESTS: dict[str, tuple[Callable[[], api.Request[Any]], str]] = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_an_expensive_request_does_not_stall_a_master(target: Target, name: str):
+def test_an_expensive_request_does_not_stall_a_master(target: Target, check: Check, name: str):
     request, answer = REQUESTS[name]
-    target.check_steps(lambda: target.ask(request(), to=target.follower), answer)
+    check(lambda: target.ask(request(), to=target.follower), answer)
 
 
 def test_every_method_counts_values_before_it_decodes_them(target: Target):
@@ -88,27 +98,28 @@ def test_every_method_counts_values_before_it_decodes_them(target: Target):
         assert ("must have at most 32768 bytes" if kind.streams else TOO_MANY) in target.send(api.path(kind), data)
 
 
-def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target):
+def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target, check: Check):
+    large_id, rare_name, many_id = (f"{word}-{uuid4().hex}" for word in ("large", "rare", "many"))
     items = items_encode([array([], 10_000)] * 50)
-    job = submit([group(Python("a:b"), items=items, count=50)], "large")
-    rare = api.CreateSchedule("rare", submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", 1, "t")
-    for request in job, rare, submit([group(count=1_000_000)], "many"):
+    job = submit([group(Python("a:b"), items=items, count=50)], large_id)
+    rare = api.CreateSchedule(rare_name, submit([group()]).spec, "0 0 * 2 1#5", "UTC", "skip", "skip", 1, "t")
+    for request in job, rare, submit([group(count=1_000_000)], many_id):
         assert target.ask(request) == "accepted"
 
     def retry() -> str:
-        target.ask(api.CancelJob("many"))
-        return target.ask(api.RetryJob("many", uuid4().hex, tasks=((0, 1_000_000),) * 1_000))
+        target.ask(api.CancelJob(many_id))
+        return target.ask(api.RetryJob(many_id, uuid4().hex, tasks=((0, 1_000_000),) * 1_000))
 
-    target.check_steps(lambda: target.ask(api.ListTasks("large")), "accepted")
-    target.check_steps(lambda: target.ask(api.GetSchedule("rare", times=100)), "accepted")
-    target.check_steps(retry, "accepted")
+    check(lambda: target.ask(api.ListTasks(large_id)), "accepted")
+    check(lambda: target.ask(api.GetSchedule(rare_name, times=100)), "accepted")
+    check(retry, "accepted")
 
 
 def executor_message(**body: Any) -> bytes:
     return pb.ExecutorMessage(**body).SerializeToString()
 
 
-def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Target):
+def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Target, check: Check):
     labels = executor_message(hello=pb.Hello(labels={str(n): "" for n in range(100_000)}))
     held = executor_message(hello=pb.Hello(held=range(500_000)))
     # protobuf merges messages that follow each other
@@ -124,11 +135,11 @@ def test_huge_messages_of_executors_and_masters_do_not_stall_a_master(target: Ta
             SESSION, executor_message(hello=hello), events, results, kept, executor_message(goodbye={})
         )
 
-    target.check_steps(lambda: target.send(SESSION, labels), "at most 5000 fields")
-    target.check_steps(lambda: target.send(SESSION, held), "held: must have")
-    target.check_steps(lambda: target.send(SESSION, kept), "kept: must have")
-    target.check_steps(session, "accepted")
-    target.check_steps(lambda: target.send(f"{RAFT}/Stream", batch), "must be a Hello")
+    check(lambda: target.send(SESSION, labels), "at most 5000 fields")
+    check(lambda: target.send(SESSION, held), "held: must have")
+    check(lambda: target.send(SESSION, kept), "kept: must have")
+    check(session, "accepted")
+    check(lambda: target.send(f"{RAFT}/Stream", batch), "must be a Hello")
     eventually(lambda: "executor_message_ignored" in target.cluster.log(target.leader))
 
 
@@ -198,7 +209,7 @@ def read_to_end(connection: socket.socket) -> str:
     return data.decode(errors="replace")
 
 
-def test_tiny_chunks_and_many_headers_do_not_stall_a_master(target: Target):
+def test_tiny_chunks_and_many_headers_do_not_stall_a_master(target: Target, check: Check):
     def send(data: bytes) -> str:
         connection = https(target)
         with suppress(ConnectionError, ssl.SSLError):
@@ -207,8 +218,8 @@ def test_tiny_chunks_and_many_headers_do_not_stall_a_master(target: Target):
 
     get, close = b"GET /healthz HTTP/1.1\r\nhost: a\r\n", b"connection: close\r\n\r\n"
     chunks = b"transfer-encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 40_000 + b"0\r\n\r\n"
-    target.check_steps(lambda: send(get + chunks + get + close), "2 answers")
-    target.check_steps(lambda: send(get + b"a:\r\n" * 10_000 + close), "0 answers")
+    check(lambda: send(get + chunks + get + close), "2 answers")
+    check(lambda: send(get + b"a:\r\n" * 10_000 + close), "0 answers")
 
 
 def open_files(pid: int) -> set[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -122,13 +123,15 @@ async def test_catching_up_takes_a_hundred_rows_at_a_time(url: str) -> None:
 async def test_changes_share_a_transaction(url: str) -> None:
     state = State()
     projector = Projector(url, CLUSTER, state, pause_s=0.2)
+    began_s = time.monotonic()
     async with running(projector):
         for _ in range(100):
             state.put("job")
             projector.wake(state.revision)
             await asyncio.sleep(0.002)
         await until(lambda: projector.revision == 100)
-    assert len(state.asked) < 15
+    pauses = (time.monotonic() - began_s) / 0.2
+    assert len(state.asked) < 5 + 2 * pauses, "the number of transactions depends on the time, not on the changes"
 
 
 async def test_a_new_leader_continues_at_the_revision_of_the_database(url: str) -> None:

@@ -35,6 +35,17 @@ def hold(item: list[Any]) -> int:
     return int(os.environ["TIFLOW_ATTEMPT"])
 
 
+def hold_until(item: list[str]) -> int:
+    """Run until the file item[1] exists, and record every 20 ms that the task is alive."""
+    path, gate = item
+    mark(path, "start")
+    while not os.path.exists(gate):
+        time.sleep(0.02)
+        mark(path, "alive")
+    mark(path, "end")
+    return int(os.environ["TIFLOW_ATTEMPT"])
+
+
 def read(path: str | Path) -> list[dict[str, Any]]:
     file = Path(path)
     text = file.read_text() if file.exists() else ""
@@ -50,6 +61,14 @@ def gated(path: str) -> None:
     """Run until the file exists."""
     while not os.path.exists(path):
         time.sleep(0.02)
+
+
+def brief_or_gated(gate: str | None) -> None:
+    """Run until the file exists, or for 10 ms if the item names no file."""
+    if gate is None:
+        time.sleep(0.01)
+    else:
+        gated(gate)
 
 
 def gated_once(item: list[Any]) -> str:

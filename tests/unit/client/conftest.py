@@ -254,7 +254,7 @@ def executor() -> Iterator[FakeExecutor]:
 
 @pytest.fixture
 def client(master: FakeMaster) -> Iterator[Client]:
-    with Client(master.address, timeout_s=3.0) as client:
+    with Client(master.address, timeout_s=30.0) as client:
         yield client
 
 

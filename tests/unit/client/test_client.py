@@ -325,36 +325,59 @@ def test_a_silent_master_does_not_hide_the_others(master: Any):
             assert client.list() == ()
 
 
-def test_an_error_without_any_master_contains_the_addresses_and_the_remedy():
-    began_s = time.monotonic()
+class VirtualTime:
+    """A replacement for the module `time`. Its clock advances only in `sleep`, which returns at once."""
+
+    def __init__(self) -> None:
+        self._now_s = 0.0
+
+    def monotonic(self) -> float:
+        return self._now_s
+
+    def sleep(self, seconds: float) -> None:
+        self._now_s += seconds
+
+
+@pytest.fixture
+def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
+    """Only the pauses between the attempts of a call count toward its timeout."""
+    clock = VirtualTime()
+    monkeypatch.setattr("tiflow.rpc.channel.time", clock)
+    return clock
+
+
+def test_an_error_without_any_master_contains_the_addresses_and_the_remedy(virtual_time: VirtualTime):
     with Client("127.0.0.1:1,127.0.0.1:2", refused_s=0.2) as client, pytest.raises(Unavailable) as caught:
         client.list()
 
     assert str(caught.value) == (
         "no master answered at 127.0.0.1:1, 127.0.0.1:2: connection refused; is the cluster up? check these addresses"
     )
-    assert time.monotonic() - began_s < 7, "half of the timeout for masters that may be up"
+    assert 0.2 <= virtual_time.monotonic() < 1, "it does not wait as long as for masters that may be up"
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_an_error_without_a_leader_says_so(master: Any):
     master.errors = [NotLeader(None)] * 100
 
-    with Client(master.address, timeout_s=0.3) as client, pytest.raises(Unavailable, match="no leader is known yet"):
+    with Client(master.address) as client, pytest.raises(Unavailable, match="no leader is known yet"):
         client.list()
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_the_answer_of_a_master_is_not_hidden_by_later_connection_errors(master: Any):
     master.errors = [NotLeader(None), *[lose_connection] * 100]
 
-    with Client(master.address, timeout_s=1) as client, pytest.raises(Unavailable, match="no leader is known yet"):
+    with Client(master.address) as client, pytest.raises(Unavailable, match="no leader is known yet"):
         client.list()
 
 
+@pytest.mark.usefixtures("virtual_time")
 def test_a_write_without_an_answer_has_an_unknown_outcome(master: Any):
     master.errors = [lose_connection] * 100
 
     with (
-        Client(master.address, timeout_s=0.3) as client,
+        Client(master.address) as client,
         pytest.raises(OutcomeUnknown, match="may or may not have taken effect"),
     ):
         client.run_command(["true"])
@@ -398,7 +421,7 @@ def test_wait_returns_when_the_job_has_ended(client: Client, master: Any, after:
     master.add_job("a", 1)
     after(0.2, lambda: master.end("a", "Failed", failed=1))
 
-    job = client.wait("a", timeout_s=5)
+    job = client.wait("a", timeout_s=60)
 
     assert (job.state, job.failed) == ("Failed", 1)
     assert client.wait("a").state == "Failed"
@@ -480,14 +503,20 @@ def test_a_task_whose_value_cannot_be_loaded_counts_as_failed(client: Client, ma
         next(client.results("a"))
 
 
-def test_unordered_results_are_yielded_as_tasks_end(client: Client, master: Any, after: Any):
+def test_unordered_results_are_yielded_as_tasks_end(client: Client, master: Any):
     master.add_job("a", 3)
     master.add_row("a", 2, 3, values("c"))
-    after(0.3, lambda: (master.add_row("a", 0, 2, values("a", "b")), master.end("a")))
+    against_hangs = threading.Timer(30, master.end, ["a"])
+    against_hangs.start()
 
     results = client.results("a", ordered=False)
+    first = next(results)
+    against_hangs.cancel()
 
-    assert next(results).value == "c", "before the job has ended"
+    assert first.value == "c"
+    assert not client.get("a").ended
+    master.add_row("a", 0, 2, values("a", "b"))
+    master.end("a")
     assert [result.value for result in results] == ["a", "b"]
 
 

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from tests import imports
+from tests.cluster.harness import SLOWDOWN
 from tests.forked import Forked
 from tests.hanging import HangingShare, hanging_share
 from tests.leftovers import remove_cgroup
@@ -23,6 +24,10 @@ from tests.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
 from tiflow.exec.boxes import Boxes
 from tiflow.exec.sandbox.policy import Policy
+
+#: for tests in which one task times out, while others must have enough time
+TASK_TIMEOUT_MS = int(1_000 * SLOWDOWN)
+TIMED_OUT = f"timed out after {TASK_TIMEOUT_MS / 1_000:g} s"
 
 _START = """
 import sys, msgspec
@@ -82,7 +87,7 @@ def big(n): return "x" * n
 def odd(i): return type("Odd", (), {"__reduce__": lambda self: 1 / 0})()
 def pair(i): return i, i
 async def later(i):
-    import asyncio  # here, because it is slow on a busy machine, and some tests have a timeout of 300 ms
+    import asyncio  # here, because it is slow on a busy machine, and some tests have a short timeout
     await asyncio.sleep(0)
     return i + 1
 def many(i): yield i

@@ -20,7 +20,7 @@ ENDS = ("succeeded", "failed", "canceled", "released")
 
 
 class FakeLeader(SessionsServicer):
-    def __init__(self, *, term: int = 1, ttl_ms: int = 10_000, keepalive_ms: int = 50) -> None:
+    def __init__(self, *, term: int = 1, ttl_ms: int = 600_000, keepalive_ms: int = 50) -> None:
         self.term, self.ttl_ms, self.keepalive_ms = term, ttl_ms, keepalive_ms
         self.address = ""
         self.hellos: list[pb.Hello] = []

@@ -8,13 +8,26 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from msgspec import msgpack
 
+from tests.cluster.harness import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
 from tiflow.exec import journal, worker
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
+
+TTL_MS = int(1_500 * SLOWDOWN)  #: for tests that wait for the end of a lease
+TTL_S = TTL_MS / 1_000
+
+
+@pytest.fixture(params=["eventually", pytest.param("in time", marks=pytest.mark.tier(3))])
+def kill_within_s(request: pytest.FixtureRequest) -> float:
+    """How long tasks may live after the last renewal of their lease."""
+    if request.param == "in time":
+        return TTL_S * 1.1 + 0.5  # the leader waits this long before it starts them elsewhere
+    return TTL_S + 30.0
 
 
 async def start_sleeping_task(leader: FakeLeader, tasks: str, tmp_path: Path) -> list[int]:
@@ -25,15 +38,15 @@ async def start_sleeping_task(leader: FakeLeader, tasks: str, tmp_path: Path) ->
     return [int(pid) for pid in mark.read_text().split()]
 
 
-async def test_tasks_are_killed_at_the_ttl_when_the_lease_is_not_renewed(start, lead, tasks, tmp_path):
-    leader = await lead(ttl_ms=700)
+async def test_tasks_are_killed_at_the_ttl_when_the_lease_is_not_renewed(start, lead, tasks, tmp_path, kill_within_s):
+    leader = await lead(ttl_ms=TTL_MS)
     await start(leader)
     pids = await start_sleeping_task(leader, tasks, tmp_path)
 
     leader.granting = False
-    took_s = await eventually(lambda: not any(map(alive, pids)))
+    took_s = await eventually(lambda: not any(map(alive, pids)), kill_within_s)
 
-    assert 0.3 < took_s < 5.0
+    assert took_s > 0.4 * TTL_S
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
     leader.granting = True
     leader.assign(python(2, "tasks:same", path=[tasks]))
@@ -41,16 +54,17 @@ async def test_tasks_are_killed_at_the_ttl_when_the_lease_is_not_renewed(start, 
     assert not leader.ends(1)
 
 
-async def test_the_guardian_kills_tasks_at_the_ttl_when_the_agent_is_stopped(start, lead, tasks, tmp_path):
-    leader = await lead(ttl_ms=700)
+async def test_the_guardian_kills_tasks_at_the_ttl_when_the_agent_is_stopped(
+    start, lead, tasks, tmp_path, kill_within_s
+):
+    leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader)
     pids = await start_sleeping_task(leader, tasks, tmp_path)
 
     executor.signal(signal.SIGSTOP)
-    took_s = await eventually(lambda: not any(map(alive, pids)))
+    await eventually(lambda: not any(map(alive, pids)), kill_within_s)
     executor.signal(signal.SIGCONT)
 
-    assert took_s < 5.0
     await leader.until(lambda: len(leader.hellos) > 1 and leader.hellos[-1].incarnation == 0)
     assert not leader.ends(1)  # a task that was killed with the lease is not reported as failed
     leader.assign(python(2, "tasks:same", path=[tasks]))
@@ -288,14 +302,13 @@ async def test_an_executor_restarts_when_its_guardian_dies_and_releases_tasks_th
     assert not any(variable.startswith("GRPC") for variable in variables)
 
 
-async def test_a_guardian_that_a_task_has_stopped_is_resumed(start, lead):
-    leader = await lead(ttl_ms=2_000)
+async def test_a_guardian_that_a_task_has_stopped_is_resumed(start, leader):
     executor = await start(leader)
 
     for placement in range(1, 4):
         os.kill(executor.guardian, signal.SIGSTOP)
         leader.assign(command(placement, "true"))
-        await leader.until(lambda placement=placement: leader.ends(placement), 2.0)
+        await leader.until(lambda placement=placement: leader.ends(placement))
 
 
 async def test_tasks_die_with_agent_and_guardian_and_a_restarted_executor_waits_for_that(start, leader, tmp_path):
@@ -338,7 +351,7 @@ async def test_sigterm_lets_running_tasks_finish_releases_the_others_and_ends_th
 
 
 async def test_a_stopped_guardian_is_killed_at_the_ttl_together_with_its_tasks(start, lead, tasks, tmp_path):
-    leader = await lead(ttl_ms=700)
+    leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader)
     pids = await start_sleeping_task(leader, tasks, tmp_path)
 
@@ -349,8 +362,8 @@ async def test_a_stopped_guardian_is_killed_at_the_ttl_together_with_its_tasks(s
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
 
 
-async def test_a_stopped_guardian_does_not_block_the_agent_beyond_the_lease(start, lead, tmp_path):
-    leader = await lead(ttl_ms=2_000)
+async def test_a_stopped_guardian_does_not_block_the_agent_beyond_the_lease(start, lead, tmp_path, kill_within_s):
+    leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=20)
     mark = tmp_path / "mark"
     leader.assign(command(1, "sh", "-c", 'echo $$ >"$0.tmp"; mv "$0.tmp" "$0"; exec sleep 60', str(mark)))
@@ -358,12 +371,11 @@ async def test_a_stopped_guardian_does_not_block_the_agent_beyond_the_lease(star
 
     executor.hang_guardian()
     leader.assign(command(2, "true", stop=19, env={name: name * 100_000 for name in "abcde"}))  # fills the socket
-    await eventually(lambda: not alive(int(mark.read_text())), 2.0 + 0.7)  # the leader waits at least this long
+    await eventually(lambda: not alive(int(mark.read_text())), kill_within_s)
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
 
 
-async def test_tasks_that_hang_in_the_kernel_keep_their_slots_and_block_nothing_else(start, lead, share, tmp_path):
-    leader = await lead(ttl_ms=3_000)
+async def test_tasks_that_hang_in_the_kernel_keep_their_slots_and_block_nothing_else(start, leader, share, tmp_path):
     executor = await start(leader, slots=12, **{"drain-timeout": "0s"})
     go = tmp_path / "go"
     leader.assign(command(1, "sh", "-c", 'while ! [ -e "$0" ]; do sleep 0.05; done', str(go)))
@@ -390,7 +402,7 @@ async def test_tasks_that_hang_in_the_kernel_keep_their_slots_and_block_nothing_
 
 
 async def test_a_task_that_hung_in_the_kernel_ends_as_soon_as_it_can(start, lead, share, tasks):
-    leader = await lead(ttl_ms=1_000)
+    leader = await lead(ttl_ms=TTL_MS)
     executor = await start(leader, slots=2)
     directory = str(share.path / "project")
     leader.assign(python(1, "tasks:same", path=[tasks], directory=directory, timeout_ms=500, grace_ms=100))

@@ -33,7 +33,7 @@ def test_the_agent_detects_the_death_of_its_guardian_while_both_have_unread_mess
         client.release_child("w1")
         guardian_end.sendall(guardian_protocol.encode({"op": "exit", "token": "w1"}))
         guardian_end.close()
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(30.0):
             await died.wait()
 
     with agent_end:

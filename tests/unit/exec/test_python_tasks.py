@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 from msgspec import msgpack
 
-from tests.unit.exec.conftest import alive
+from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.exec import streams, worker
 from tiflow.rpc import tiflow_pb2 as pb
@@ -125,11 +125,11 @@ async def test_a_task_cannot_truncate_the_memory_that_its_worker_shares_with_the
 async def test_a_task_that_times_out_fails_and_the_rest_of_its_batch_runs(start, leader, tasks):
     await start(leader)
     leader.assign(python(1, "tasks:same", 300, path=[tasks]))
-    leader.assign(python(2, "tasks:hang_at_5", 100, path=[tasks], job_uid=1, timeout_ms=300))
+    leader.assign(python(2, "tasks:hang_at_5", 100, path=[tasks], job_uid=1, timeout_ms=TASK_TIMEOUT_MS))
 
     await leader.until(lambda: len(leader.ends()) == 400)
 
-    assert leader.ends()[2, 5].error == "timed out after 0.3 s"
+    assert leader.ends()[2, 5].error == TIMED_OUT
     assert leader.started(2, 5)
     assert leader.results(2) == {i: i for i in range(100) if i != 5}
 
@@ -209,7 +209,14 @@ async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(st
 
     leader.assign(python(1, "tasks:write_files_and_close_all", 3, path=[tasks], outputs=["*.csv"]))
     leader.assign(
-        python(2, "tasks:write_files_and_sleep", path=[tasks], outputs=["*.csv"], timeout_ms=500, grace_ms=30_000)
+        python(
+            2,
+            "tasks:write_files_and_sleep",
+            path=[tasks],
+            outputs=["*.csv"],
+            timeout_ms=TASK_TIMEOUT_MS,
+            grace_ms=30_000,
+        )
     )
     leader.assign(python(3, "tasks:same", path=[tasks]))  # gets the slot when the last of these workers is gone
     await leader.until(lambda: len(leader.ends()) == 5)
@@ -321,16 +328,16 @@ async def test_modules_to_preload_are_imported_before_the_first_task(start, lead
 async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeout_of_a_task(
     start, leader, tasks, monkeypatch
 ):
-    (tasks / "slow_import.py").write_text("import time; time.sleep(1)")
+    (tasks / "slow_import.py").write_text(f"import time; time.sleep({TASK_TIMEOUT_MS / 1_000 + 0.5})")
     monkeypatch.setenv("PYTHONPATH", str(tasks))
     await start(leader, worker={"preload": ["slow_import"], "tasks-max": 1})
 
-    leader.assign(python(1, "tasks:same", 2, path=[tasks], timeout_ms=300))
-    leader.assign(python(2, "tasks:hang_at_5", 6, start=5, path=[tasks], timeout_ms=300))
+    leader.assign(python(1, "tasks:same", 2, path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
+    leader.assign(python(2, "tasks:hang_at_5", 6, start=5, path=[tasks], timeout_ms=TASK_TIMEOUT_MS))
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.results(1) == {0: 0, 1: 1}
-    assert leader.ends()[2, 5].error == "timed out after 0.3 s"
+    assert leader.ends()[2, 5].error == TIMED_OUT
 
 
 async def test_the_grandchild_process_of_a_task_keeps_its_open_files(start, leader, tasks, tmp_path):

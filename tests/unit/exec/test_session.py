@@ -85,7 +85,7 @@ async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_
         for _ in range(turns):
             await asyncio.sleep(0)
         connected.cancel()
-        _, pending = await asyncio.wait([connected], timeout=10)
+        _, pending = await asyncio.wait([connected], timeout=30)
 
         assert not pending, f"woken {turns} turns before it was canceled, the session continues"
         await leader.until(lambda: not leader.connected)

@@ -18,7 +18,7 @@ from tiflow.raft.transport import SERVER_OPTIONS
 #: messages, and would depose a healthy leader
 HEARTBEAT_MS, ELECTION_MS, FALLBACK_MS = 50, (5000, 6000), 6000
 #: for tests that wait for a new leader and do not keep the event loop busy
-SHORT_TIMEOUTS = {"election_timeout_ms": (400, 600), "leader_fallback_ms": 600}
+SHORT_TIMEOUTS = {"election_timeout_ms": (1500, 2000), "leader_fallback_ms": 2000}
 
 
 class History:

@@ -2,8 +2,8 @@ import contextlib
 import errno
 import os
 import shutil
-import time
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -19,6 +19,7 @@ from tiflow.raft.journal import (
     JournalDamaged,
     JournalFile,
     Record,
+    _decode_header,
     _encode,
     entry_record,
     is_torn,
@@ -128,15 +129,16 @@ def test_a_truncated_entry_is_not_durable_after_its_batch_is_written(directory):
     file.close()
 
 
-def test_a_large_torn_write_is_detected_quickly():
+def test_a_large_torn_write_is_detected_quickly(monkeypatch):
     """Although a later record could begin at each of its bytes."""
     payload = INDEX.pack(1) + Random(1).randbytes(ENTRY_BYTES_MAX)
     data = MAGIC + _encode(Record(ENTRY, 1, payload), 0)[:-1]
-    began = time.process_time()
+    decode_header = Mock(wraps=_decode_header)
+    monkeypatch.setattr("tiflow.raft.journal._decode_header", decode_header)
 
     assert is_torn(data, len(MAGIC))
 
-    assert time.process_time() - began < 2  # without the quick test for headers, it takes more than five seconds
+    assert 0 < decode_header.call_count < 100, "a quick test rules out almost all offsets"
 
 
 def test_a_commit_hint_never_exceeds_the_log(directory):

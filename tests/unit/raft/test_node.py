@@ -1,7 +1,6 @@
 import asyncio
 import shutil
 import threading
-import time
 
 import pytest
 
@@ -485,15 +484,13 @@ async def test_settings_are_checked(make_cluster):
 
 
 async def test_a_failover_takes_less_than_an_election_timeout_when_the_stream_breaks(make_cluster):
-    cluster = make_cluster(election_timeout_ms=(20_000, 25_000))
+    cluster = make_cluster(election_timeout_ms=(600_000, 700_000))
     await cluster.start()
     leader = await cluster.leader()
     name = cluster.name_of(leader)
     node = cluster.nodes.pop(name)
     await node._transport.close()
-    began = time.monotonic()
 
-    await cluster.leader()
+    assert await cluster.leader() is not node
 
-    assert time.monotonic() - began < 15
     await node.stop()

@@ -2,7 +2,6 @@
 
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -96,17 +95,19 @@ def firewall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Firewall]:
         served.stop(0).wait()
 
 
-def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeeds(firewall: Firewall):
-    with channel.MasterChannel([firewall.address]) as masters:
-        updates = masters.stream(lambda: api.WatchJob(id="j"))
+def test_a_connection_that_was_dropped_silently_is_replaced_and_the_call_succeeds(
+    firewall: Firewall, monkeypatch: pytest.MonkeyPatch
+):
+    """Only the pings can detect it, because neither the attempt of the call nor the stream times out earlier."""
+    monkeypatch.setattr(channel, "ATTEMPT_S_MAX", 600.0)
+    with channel.MasterChannel([firewall.address], timeout_s=60.0) as masters:
+        updates = masters.stream(lambda: api.WatchJob(id="j"), limit_s=600.0)
         next(updates)
         firewall.forget()
 
-        begun = time.monotonic()
         masters.call(api.ListExecutors())
         next(updates)
 
-        assert time.monotonic() - begun < 3 * TIMEOUT_MS / 1_000, "before the deadlines of the call and the stream"
         assert firewall.connections == 2
 
 

@@ -100,7 +100,7 @@ def serve() -> Iterator[Callable[[Tls], str]]:
 
 
 def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
-    tls: Tls, tmp_path: Path, serve: Callable[[Tls], str]
+    tls: Tls, tmp_path: Path, serve: Callable[[Tls], str], monkeypatch: pytest.MonkeyPatch
 ):
     ours = certificates.issue(tmp_path, named("ops"), [], days=1)
     certificates.create_authority(tmp_path / "other", days=1)
@@ -108,11 +108,12 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
     executor = certificates.issue(tmp_path, named("e0"), ["127.0.0.1"], days=1)
     elsewhere, strange = serve(Tls(*executor)), serve(Tls(*foreign))
 
-    began_s = time.monotonic()
+    pauses_s: list[float] = []  # one before each further round of attempts
+    monkeypatch.setattr("tiflow.rpc.channel.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses_s.append))
     with Client(f"{elsewhere},{strange}", **ours._asdict()) as client, pytest.raises(Unavailable) as caught:
         client.list()
 
-    assert time.monotonic() - began_s < TIMEOUT_S / 2, "further attempts are useless"
+    assert sum(pauses_s) < TIMEOUT_S / 2, "further attempts are useless"
     message = str(caught.value)
     assert f"the certificate of {elsewhere} is not that of a master" in message, "although it has the right host"
     assert f"the certificate of {strange} was rejected with ca-path = {tls.ca_path}" in message

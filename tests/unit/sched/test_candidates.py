@@ -1,7 +1,6 @@
 """The choice of executors for tasks, drains, and the explanation if no executor can take a task."""
 
-import time
-from collections import Counter
+from collections import Counter, OrderedDict
 from random import Random
 
 import pytest
@@ -202,7 +201,7 @@ def test_a_regex_that_a_later_leader_cannot_compile_matches_no_label(cluster):
     assert reason(cluster, job).summary.endswith("needs k~(: 0 of 1 executors have it")
 
 
-def test_an_expensive_regex_does_not_block_the_leader(cluster):
+def test_an_expensive_regex_does_not_block_the_leader(cluster, monkeypatch):
     """With backtracking, matching a single one of these labels would practically never end."""
     check_regex("", HOSTILE)
     for i in range(20):
@@ -211,12 +210,14 @@ def test_an_expensive_regex_does_not_block_the_leader(cluster):
     random = Random(1)
     for i in range(200):
         cluster.register(f"e{i}", labels={"k": "".join(random.choices("ab", k=255)) + "!"})
+    regexes = OrderedDict()
+    monkeypatch.setattr("tiflow.spec.selectors._regexes", regexes)
 
-    started = time.process_time()
     targets, looks = dict.fromkeys(cluster.state.executors, 1), Looks()
     places = [place for _ in range(2) for place in plan(cluster.state, cluster.now_ms, targets, looks=looks)]
 
-    assert time.process_time() - started < 1
+    matched = sum(len(regex.known) for regex in regexes.values())
+    assert 0 < matched < 100, "two plans try only a few of the 4,000 pairs of a pattern and a label"
     assert {place.uid for place in places} == {plain.uid}
 
 
