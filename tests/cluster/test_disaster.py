@@ -59,8 +59,11 @@ def test_a_new_cluster_restores_the_jobs_from_the_database(
     half = client.run_command([sys.executable, "-c", MARK, str(ran), str(go)], id="half")
     eventually(ran.exists)
     client.checkpoints("half", attempt=3).put("epoch", b"7")
-    client.run_command(["sleep", "0.3"], count=5, id="paused")
+    was_paused = tmp_path / "was-paused"
+    client.run_command(["sh", "-c", f"until test -e {was_paused}; do sleep 0.05; done"], count=5, id="paused")
     client.pause("paused")
+    was_paused.touch()
+    eventually(lambda: client.get("paused").state == "Paused")
     client.run_command(["sleep", "600"], count=5, id="canceled")
     client.cancel("canceled")
     client.run_command(["true"], id="gone")

@@ -55,7 +55,7 @@ def test_a_retry_runs_only_the_failed_tasks_again(cluster: Cluster, tmp_path: Pa
 def test_a_paused_job_and_one_that_waits_for_a_retry_can_be_canceled(cluster: Cluster):
     client = cluster.client()
     slow = RetryPolicy(backoff_s=60)
-    paused = client.run_python("marks:slow", [0.2] * 50, path=WORK, id="paused")
+    paused = client.run_python("marks:slow", [0.2] * 5_000, path=WORK, id="paused")
     paused.pause()
     eventually(lambda: paused.info().state == "Paused")
     backing_off = client.run_python("marks:fail", ["x"], path=WORK, retry=slow)

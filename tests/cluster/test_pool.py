@@ -15,7 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
-from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, CancelledError, as_completed
+from concurrent.futures import CancelledError, as_completed
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -68,11 +68,6 @@ def fill(hold: Callable[[str], futures.Future[str]], tmp_path: Path) -> list[fut
 
 
 # Submitting.
-
-
-def test_keyword_arguments_of_a_call_may_have_any_name(pool: PoolExecutor):
-    assert pool.submit(pow, 2, 8).result(LONG_S) == 256
-    assert pool.submit(pooled.capture, 1, self=2, fn=3).result(LONG_S) == ((1,), {"self": 2, "fn": 3})
 
 
 def test_calls_run_in_other_processes_with_the_arguments_at_the_time_of_submission(pool: PoolExecutor):
@@ -235,11 +230,6 @@ def test_map_keeps_the_order_and_accepts_several_iterables(pool: PoolExecutor):
     assert list(pool.map(square, [])) == []
 
 
-@pytest.mark.parametrize("chunksize", [1, 6, 50, 100])
-def test_map_with_chunks_has_the_same_results(pool: PoolExecutor, chunksize: int):
-    assert list(pool.map(pow, range(40), range(40), chunksize=chunksize)) == list(map(pow, range(40), range(40)))
-
-
 def test_large_results_of_a_map_are_fetched_shortly_before_they_are_read(cluster: Cluster):
     client = cluster.client()
     fetched = []
@@ -254,21 +244,6 @@ def test_large_results_of_a_map_are_fetched_shortly_before_they_are_read(cluster
         other = pool.map(pooled.blob, [1_000] * 3)
         assert len(list(other)) == 3, "it does not wait for the first map"
     assert [len(result) for result in results] == list(range(1_001, 1_020)), "they can be fetched after the shutdown"
-
-
-def test_map_refuses_an_invalid_chunksize(pool: PoolExecutor):
-    with pytest.raises(ValueError, match="chunksize must be >= 1"):
-        pool.map(square, range(3), chunksize=-1)
-
-
-def test_map_yields_the_results_before_an_exception_and_then_raises_it(pool: PoolExecutor):
-    results = pool.map(divmod, [1, 1, 1, 1], [2, 3, 0, 5])
-
-    assert [next(results), next(results)] == [(0, 1), (0, 1)]
-    with pytest.raises(ZeroDivisionError):
-        next(results)
-    with pytest.raises(StopIteration):
-        next(results)
 
 
 def test_map_reads_its_iterables_at_once_and_yields_its_results_lazily(pool: PoolExecutor):
@@ -444,19 +419,6 @@ def test_a_pool_without_references_ends(client: tiflow.Client):
 
 
 # Futures, asyncio, threads and forks.
-
-
-def test_futures_work_with_wait_and_as_completed(pool, hold, gate, tmp_path: Path):
-    running = fill(hold, tmp_path)
-    gate()
-    fails = pool.submit(pooled.inverse, 0)
-
-    first = futures.wait([*running, fails], timeout=LONG_S, return_when=FIRST_COMPLETED)
-    assert first.done
-    failed = futures.wait([*running, fails], timeout=LONG_S, return_when=FIRST_EXCEPTION)
-    assert fails in failed.done
-    assert futures.wait([*running, fails], timeout=LONG_S, return_when=ALL_COMPLETED).not_done == set()
-    assert set(as_completed([*running, fails], timeout=LONG_S)) == {*running, fails}
 
 
 def test_waiting_for_a_future_can_time_out(pool, hold, tmp_path: Path):

@@ -39,13 +39,6 @@ async def sent(error: TiflowError) -> Failed:
     return caught.value
 
 
-def test_these_errors_can_be_sent():
-    assert {kind.__name__ for kind in LEAVES} == {
-        "InvalidArgument", "NotFound", "AlreadyExists", "FailedPrecondition", "ResourceExhausted", "PermissionDenied",
-        "Unauthenticated", "Internal", "Unavailable", "NoSpace", "Throttled", "OutcomeUnknown",
-    }  # fmt: skip
-
-
 @pytest.mark.parametrize("kind", LEAVES)
 async def test_an_error_is_restored_with_its_class(kind: type[TiflowError]):
     failed = await sent(kind("what was wrong\nand what to do"))

@@ -60,12 +60,15 @@ def test_a_deep_config_can_be_read():
 
 
 async def test_a_slow_bulk_action_tells_what_it_has_done(monkeypatch: pytest.MonkeyPatch):
+    timeout = asyncio.timeout(None)
+
     async def ask(request: Any, by: str) -> None:
         if request.id == "slow":
+            timeout.reschedule(0)  # it expires now
             await asyncio.Future()
 
     monkeypatch.setattr(bulk, "AT_ONCE", 1)
-    monkeypatch.setattr(asyncio, "timeout_at", lambda _: asyncio.timeout(0.05))
+    monkeypatch.setattr(asyncio, "timeout_at", lambda _: timeout)
     body = bulk.Bulk(action="cancel", ids=("done", "slow", "left"))
 
     errors = (await bulk.change_jobs(call_of(DryRun(), body, ask=ask))).errors
