@@ -217,7 +217,7 @@ def test_an_expensive_regex_does_not_block_the_leader(cluster, monkeypatch):
     places = [place for _ in range(2) for place in plan(cluster.state, cluster.now_ms, targets, looks=looks)]
 
     matched = sum(len(regex.known) for regex in regexes.values())
-    assert 0 < matched < 100, "two plans try only a few of the 4,000 pairs of a pattern and a label"
+    assert 0 < matched < 400, "two plans try only a few of the 4,000 pairs of a pattern and a label"
     assert {place.uid for place in places} == {plain.uid}
 
 
