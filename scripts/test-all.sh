@@ -37,11 +37,11 @@ part_chaos() { # two minutes of partitions, full disks, power failures and wrong
     $python -m tests.system.chaos "$@"
 }
 
-part_long-faults() { # MariaDB is down for a minute, and durable jobs are killed for three minutes
+part_long-faults() { # a minute without MariaDB, three minutes of kills for durable jobs, 100 kills of workers
     scripts/test-setup.sh 1
-    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 $python "${pytest[@]}" -o faulthandler_timeout=0 -s \
-        -k "database or durable_faults" tests/system/faults/test_database_outage.py \
-        tests/system/framework/test_framework.py tests/system/faults/test_durable_faults.py "$@"
+    TIFLOW_OUTAGE_S=60 TIFLOW_FAULTS_S=180 TIFLOW_KILLS=100 $python "${pytest[@]}" -o faulthandler_timeout=0 \
+        tests/system/faults/test_{database_outage,durable_faults}.py \
+        tests/system/framework/test_{framework,long_running}.py "$@"
 }
 
 part_replicate() { # replicate 10,000,000 rows under load while processes and databases are killed

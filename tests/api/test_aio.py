@@ -164,6 +164,7 @@ async def test_the_event_loop_runs_while_items_are_read(client: tiflow.aio.Clien
     assert [result.value async for result in job.results()] == [1, 2]
 
 
+@pytest.mark.tier(2)
 async def test_a_thousand_waits_do_not_hold_up_other_calls(client: tiflow.aio.Client):
     job = await client.run_command(ENDLESS)
     waits = asyncio.gather(*(job.wait(timeout_s=600) for _ in range(1_000)))

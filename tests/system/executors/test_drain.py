@@ -5,6 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.spec.model import PlacementPolicy, RetryPolicy
@@ -111,6 +113,7 @@ def test_an_idle_executor_is_drained_at_once_and_invalid_drains_are_refused(clus
     assert '--deadline = "soon": is not a duration' in wrong.stderr
 
 
+@pytest.mark.tier(1)
 def test_tasks_wait_for_the_resources_that_they_need(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, slots=4, executor_config={"resources": {"gpu": 2, "cpu": "1500m"}})
     client = cluster.client()

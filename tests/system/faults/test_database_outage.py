@@ -110,6 +110,7 @@ def cluster_id(url: str) -> str:
     return id
 
 
+@pytest.mark.tier(1)
 def test_nothing_waits_for_the_database(new_cluster: Callable[..., Cluster], own_server: Server, tmp_path: Path):
     """The server is killed and restarted, and then paused and resumed."""
     own_server.start()

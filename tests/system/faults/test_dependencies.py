@@ -3,12 +3,15 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.api.test_dependencies import recorded_group
 from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tiflow.spec.model import JobSpec
 
 
+@pytest.mark.tier(1)
 def test_the_order_of_groups_is_kept_when_executors_and_the_leader_die(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
@@ -70,6 +71,7 @@ class HeldJob:
         return attempts
 
 
+@pytest.mark.tier(1)
 def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
     new_cluster: NewCluster, tmp_path: Path
 ):
@@ -86,6 +88,7 @@ def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
     assert set(spans(job.file)) == {(0, 1), (1, 1)}
 
 
+@pytest.mark.tier(1)
 def test_the_tasks_of_an_executor_that_is_killed_run_elsewhere_at_once(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=3, master_config=LONG_LEASE)
     job = HeldJob(cluster.client(), tmp_path, count=2)
@@ -192,6 +195,7 @@ def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path
     assert cluster.wait("e1") == 0
 
 
+@pytest.mark.tier(1)
 def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
     """`bench_exec.py` measures how soon after the lease they start."""
     cluster = new_cluster(executors=3, master_config=CONFIG)
@@ -206,6 +210,7 @@ def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_clus
     assert job.finish() == [2, 1]
 
 
+@pytest.mark.tier(1)
 def test_the_tasks_of_an_executor_that_hangs_are_killed_before_they_start_elsewhere(
     new_cluster: NewCluster, tmp_path: Path
 ):
@@ -238,6 +243,7 @@ def test_a_leader_that_hangs_is_replaced_and_is_a_follower_when_it_resumes(new_c
     eventually(lambda: cluster.status()[old].role == "follower", retry=(KeyError,))
 
 
+@pytest.mark.tier(1)
 def test_all_masters_killed_at_once_lose_nothing(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(master_config=CONFIG)
     client, file = cluster.client(), tmp_path / "marks"
@@ -417,6 +423,7 @@ def test_a_master_without_its_data_is_restored_by_its_peers(new_cluster: NewClus
     assert [result.value for result in job.results()] == list(range(100))
 
 
+@pytest.mark.tier(1)
 def test_masters_are_restarted_one_by_one_under_load(new_cluster: NewCluster):
     cluster = new_cluster(master_config=CONFIG)
     client = cluster.client()

@@ -172,6 +172,7 @@ def test_the_usual_schema_changes_are_followed(job: Replication):
     assert job.target.query("SHOW DATABASES LIKE 'd3'") == ()
 
 
+@pytest.mark.tier(1)
 @pytest.mark.parametrize("verb", ["RENAME TABLE", "ALTER TABLE", "CREATE TABLE `d`"])
 def test_a_schema_change_runs_once_although_the_follower_crashes_after_it(job, monkeypatch, verb: str):
     job.source.run("CREATE TABLE a (id INT PRIMARY KEY); CREATE TABLE b LIKE a; INSERT INTO a VALUES (1)")

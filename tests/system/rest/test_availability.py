@@ -28,6 +28,7 @@ def test_old_callers_work_until_a_proof_is_required(new_cluster, tls: bool):
     assert [old.send("GET", "whoami")[0], prometheus.send("GET", "/metrics")[0]] == [401, 401]
 
 
+@pytest.mark.tier(1)
 def test_every_route_answers_while_masters_are_dead(new_cluster):
     cluster = new_cluster(masters=3, executors=0, master_config={"metadata": {"retention": "0s"}})
     leader = cluster.wait_leader()

@@ -23,6 +23,8 @@ from tiflow.security.principal import ROLES, UNVERIFIED, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tokens import new_token
 
+pytestmark = pytest.mark.tier(1)
+
 #: Each master writes the routes that it really serves. One of them has no row.
 PATCH = """
 import json, pathlib, starlette.routing, tiflow.master.main as main

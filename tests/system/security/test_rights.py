@@ -25,6 +25,8 @@ from tiflow.security.rights import RIGHTS
 from tiflow.security.tokens import new_token
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
+pytestmark = pytest.mark.tier(1)
+
 SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.services_by_name["Sessions"]
 PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
