@@ -75,12 +75,8 @@ clean:  ## Remove all generated files, including .venv
 .PHONY: engine_unit_test
 engine_unit_test:  ## Install, check, and run the first tier of tests; .ci/run adds the second
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || scripts/test-setup.sh 1
-	@# the checks use one core, so other work runs beside them
 	scripts/test-setup.sh 1 & beside=$$!; $(MAKE) --no-print-directory dev-setup && wait $$beside
-	{ $(CACHE_BYTECODE) || true; } & beside=$$!; $(MAKE) --no-print-directory check && wait $$beside
-	scripts/pytest-parallel.sh --tiers=1 $(ARGS)
-# Otherwise each test process would compile all tests.
-CACHE_BYTECODE := PYTHONDONTWRITEBYTECODE= $(PY) -m pytest --tiers=1 --collect-only -q >/dev/null
+	@scripts/test-tier-1.sh $(ARGS)
 
 .PHONY: test-all
 test-all: dev-setup  ## Run all three tiers of tests, for hours; ONLY=help lists the parts

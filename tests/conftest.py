@@ -24,12 +24,7 @@ os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="tiflow-config-")
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
-SLOW = (
-    "tests/sim/",
-    "tests/unit/sched/test_machine.py",
-    "tests/api/",
-    "tests/system/",
-)
+SLOW = ("tests/system/", "tests/api/", "tests/unit/exec/", "tests/sim/", "tests/unit/sched/test_machine.py")
 
 
 def pytest_configure() -> None:

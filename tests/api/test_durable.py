@@ -237,6 +237,7 @@ def test_large_values_copies_async_tasks_and_limits():
     assert (times := [at for both in spans for at in both]) == sorted(times)
 
 
+@pytest.mark.tier(2)
 def test_thousands_of_steps_and_more_groups_than_a_job_can_have():
     def job():
         total = tiflow.task(sum).submit(same.map(range(2_500)))
@@ -442,6 +443,7 @@ with tiflow.cluster():
 """
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_the_jobs_of_a_script_have_its_classes_and_begin_with_its_globals(cluster: Cluster, size: int):
     script = SCRIPT.format(padding=os.urandom(size).hex())

@@ -265,6 +265,7 @@ EXAMPLES = sorted((REPOSITORY / "examples").glob("*.toml"))
 WITH_JOB_MASTERS = [path for path in EXAMPLES if "[config]" in path.read_text()]
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("example", [path.name for path in EXAMPLES if path not in WITH_JOB_MASTERS])
 def test_every_example_runs(cluster: Cluster, example: str):
     done = cluster.cli("job", "run", str(REPOSITORY / "examples" / example), "--json", "--on-failure", "")
@@ -272,6 +273,7 @@ def test_every_example_runs(cluster: Cluster, example: str):
     assert json.loads(done.stdout)["state"] == ("Failed" if example == "nightly.toml" else "Finished"), done.stderr
 
 
+@pytest.mark.tier(2)
 def test_tasks_can_be_listed_from_an_index_and_show_their_items(cluster: Cluster):
     client = cluster.client()
     job = client.run_command(["test", "{item}", "!=", "file-270"], items=[f"file-{i}" for i in range(300)])

@@ -74,6 +74,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     }
 
 
+@pytest.mark.tier(2)
 def test_many_failed_runs_of_a_schedule_hide_no_other_failure(http: Http):
     def failed() -> list[str]:
         return [

@@ -92,6 +92,7 @@ def edit(name, text): old = os.stat(name); put(name, text); os.utime(name, ns=(o
 """
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("case", AS_THE_FIRST)
 def test_each_task_gives_the_result_of_the_first_task_of_a_process(cluster: Cluster, project: Path, case: str):
     at_import, body = AS_THE_FIRST[case]

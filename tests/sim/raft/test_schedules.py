@@ -15,7 +15,6 @@ from tests.sim.raft.schedule import run
 from tests.sim.raft.stories import STORIES
 from tiflow.raft.core import Core
 
-SEEDS = range(250)
 #: seeds that have found a bug, and a description of the bug
 REGRESSIONS = {}
 
@@ -37,8 +36,15 @@ def _findings(pool, tasks):
     return [(task, what) for task, what in pool.imap_unordered(attempt, tasks, chunksize=8) if what is not None]
 
 
-def test_no_schedule_violates_an_invariant(pool):
-    assert _findings(pool, [Task(seed) for seed in (*SEEDS, *REGRESSIONS)]) == []
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param([*range(50), *REGRESSIONS], id="first seeds"),
+        pytest.param(range(50, 250), id="more seeds", marks=pytest.mark.tier(2)),
+    ],
+)
+def test_no_schedule_violates_an_invariant(pool, seeds):
+    assert _findings(pool, [Task(seed) for seed in seeds]) == []
 
 
 def test_schedules_make_progress(pool):

@@ -75,7 +75,7 @@ class HeldJob:
 def test_the_death_of_the_leader_restarts_no_task_and_new_tasks_start_at_once(
     new_cluster: NewCluster, tmp_path: Path
 ):
-    """The new leader does not wait for any lease. `bench_cluster.py` measures how long the failover takes."""
+    """The new leader does not wait for any lease. `bench/failover.py` measures the time."""
     cluster = new_cluster(slots=2, master_config=LONG_LEASE)
     client = cluster.client()
     job = HeldJob(client, tmp_path, count=2)
@@ -197,7 +197,7 @@ def test_a_draining_executor_gets_no_new_tasks(new_cluster: NewCluster, tmp_path
 
 @pytest.mark.tier(1)
 def test_the_tasks_of_a_host_that_crashed_run_elsewhere_after_the_lease(new_cluster: NewCluster, tmp_path: Path):
-    """`bench_exec.py` measures how soon after the lease they start."""
+    """`bench/executors.py` measures how soon after the lease they start."""
     cluster = new_cluster(executors=3, master_config=CONFIG)
     job = HeldJob(cluster.client(), tmp_path, count=2)
     executor = job.executor_of_first_task()

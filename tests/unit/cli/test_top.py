@@ -74,6 +74,7 @@ def snapshots(draw: st.DrawFn) -> Snapshot:
 sizes = st.tuples(st.integers(1, 140), st.integers(1, 40))
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=30, deadline=None)
 @given(snapshots(), sizes, st.lists(st.lists(st.sampled_from(KEYS), max_size=6) | snapshots() | sizes, max_size=12))
 def test_each_frame_fits_and_is_harmless(first: Snapshot, size: tuple[int, int], steps: list[Any]) -> None:

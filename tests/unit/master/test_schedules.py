@@ -152,6 +152,7 @@ def test_a_paused_schedule_is_never_due(cluster):
     assert next_fire_in_ms(cluster.state, cluster.now_ms) is None
 
 
+@pytest.mark.tier(2)
 @given(wrong_by=st.lists(st.integers(-30, 30), max_size=15), missed=st.sampled_from(["skip", "run-once"]))
 @settings(deadline=None)
 def test_after_any_wrong_clocks_each_coming_time_runs_and_none_runs_twice(wrong_by: list[int], missed: str):

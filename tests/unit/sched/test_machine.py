@@ -8,6 +8,7 @@ many bugs these tests find.
 import os
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, Phase, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -16,6 +17,7 @@ from hypothesis.stateful import (
     multiple,
     precondition,
     rule,
+    run_state_machine_as_test,
 )
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -368,7 +370,7 @@ EXAMPLES = int(os.environ.get("TIFLOW_HYPOTHESIS_EXAMPLES", "0"))  #: 0: the sam
 #: mutants.py only needs to know whether a test fails, so it skips the search for a minimal example
 PHASES = (Phase.generate,) if os.environ.get("TIFLOW_HYPOTHESIS_NO_SHRINK") else tuple(Phase)
 
-TestMachine = MachineTest.TestCase
+TestMachine = pytest.mark.tier(2)(MachineTest.TestCase)
 TestMachine.settings = settings(
     max_examples=EXAMPLES or 200,
     stateful_step_count=50,
@@ -378,3 +380,8 @@ TestMachine.settings = settings(
     database=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large],
 )
+
+
+def test_a_sample_of_random_commands():
+    """A short version of `TestMachine` for the first tier."""
+    run_state_machine_as_test(MachineTest, settings=settings(TestMachine.settings, max_examples=40))

@@ -179,6 +179,7 @@ def test_fair_shares_equal_those_of_giving_units_one_by_one_to_the_lowest_usage(
         assert not share or (u + share - 1) / w <= min(levels) + 1e-9
 
 
+@pytest.mark.tier(2)
 @given(
     weights=st.lists(st.integers(1, 9), min_size=2, max_size=4),
     executors=st.integers(1, 3),

@@ -197,6 +197,7 @@ JOBS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=25, deadline=None)
 @given(st.lists(JOBS, max_size=4), st.integers(1, 4))
 def test_from_zero_to_twenty_executors_and_back_each_task_runs_once(jobs: list[dict[str, Any]], window: int):

@@ -155,6 +155,7 @@ def clock(zone: str, day: tuple[int, int, int]) -> list[tuple[int, datetime]]:
     return [(at_ms, datetime.fromtimestamp(at_ms / 1_000, ZoneInfo(zone)).replace(tzinfo=None)) for at_ms in times]
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize(("zone", "day"), CHANGES)
 @given(
     second=st.sampled_from(["", "0", "59"]),
