@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -120,18 +119,35 @@ async def test_catching_up_takes_a_hundred_rows_at_a_time(url: str) -> None:
     assert state.asked[:3] == [(0, 100), (100, 100), (200, 100)]
 
 
-async def test_changes_share_a_transaction(url: str) -> None:
+async def test_changes_share_a_transaction(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pause after a transaction lasts until the test ends it."""
+    pause_s = 600.0
+    has_paused = asyncio.Event()
+    may_continue = asyncio.Event()
+    real_sleep = asyncio.sleep
+
+    async def sleep(seconds: float) -> None:
+        if seconds == pause_s:
+            has_paused.set()
+            await may_continue.wait()
+        else:
+            await real_sleep(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
     state = State()
-    projector = Projector(url, CLUSTER, state, pause_s=0.2)
-    began_s = time.monotonic()
+    state.put("job")
+    projector = Projector(url, CLUSTER, state, pause_s=pause_s)
     async with running(projector):
-        for _ in range(100):
+        await until(has_paused.is_set)
+        for _ in range(99):
             state.put("job")
             projector.wake(state.revision)
             await asyncio.sleep(0.002)
+        assert projector.revision == 1
+
+        may_continue.set()
         await until(lambda: projector.revision == 100)
-    pauses = (time.monotonic() - began_s) / 0.2
-    assert len(state.asked) < 5 + 2 * pauses, "the number of transactions depends on the time, not on the changes"
+    assert len(state.asked) < 5
 
 
 async def test_a_new_leader_continues_at_the_revision_of_the_database(url: str) -> None:
