@@ -7,7 +7,9 @@ export TIFLOW_IMAGE=${TIFLOW_IMAGE:-dataflow:test}
 READY_S=${READY_S:-120}
 DATA=${TIFLOW_DATA:-/tmp/df/master}
 CLUSTERS=deployments/engine/docker-compose
-TOKENS=${XDG_CONFIG_HOME:-${HOME:-}/.config}/tiflow/tokens # where clients look for their token and the CA
+SETTINGS=${XDG_CONFIG_HOME:-${HOME:-}/.config}/tiflow
+TOKENS=$SETTINGS/tokens # where clients look for their token and the CA
+CONTEXTS=$SETTINGS/config.toml
 
 usage() {
     cat <<USAGE
@@ -16,8 +18,10 @@ Usage: run-engine.sh COMMAND
   build             build the image $TIFLOW_IMAGE
   build-local       the same, with a wheel that is built on this machine (requires \`make dev-setup\`)
   deploy FILE...    start the cluster in docker-compose FILE and wait until it is ready; if a cluster is running, change
-                    it to match FILE (the number of masters cannot change); save a token for you in $TOKENS
-  stop FILE...      stop the cluster and remove its containers, keys and MySQL data; Raft data stays in $DATA
+                    it to match FILE (the number of masters cannot change); save a token and a context for you
+                    in $SETTINGS
+  stop FILE...      stop the cluster and remove its containers, keys, MySQL data, token and context; Raft data stays
+                    in $DATA
   logs [FILE...]    show and follow the output of all containers
 
 FILE is relative to the current directory or to the root of the repository. For example:
@@ -109,6 +113,8 @@ deploy() {
     [[ $("${COMPOSE[@]}" up --help) == *--wait-timeout* ]] ||
         fail "docker-compose $("${COMPOSE[@]}" version --short) is too old, 2.17 or newer is needed: see https://docs.docker.com/compose/install"
     read_config
+    grep -qx server-master-0 <<<"$SERVICES" ||
+        fail "$FILES has no service server-master-0; the clusters of this project are ./$CLUSTERS/[13]m*.yaml"
     check_images
     check_data
     check_running
@@ -132,9 +138,9 @@ READY
     [ -n "$addresses" ] || return 0
     save_token "$addresses" ||
         fail "the cluster is ready, but its token cannot be saved in $TOKENS: set XDG_CONFIG_HOME to a directory that you can write, and deploy again"
+    echo
+    save_context "$addresses"
     cat <<ACCESS
-
-\`tiflow\` and the Python client on this machine find an administrator's token and the CA by themselves.
 Dashboard: https://127.0.0.1:10250/
   log in with the token in  $TOKENS/${addresses%%$'\n'*}
   your browser warns unless it trusts  $TOKENS/${addresses%%$'\n'*}.ca.pem
@@ -162,19 +168,72 @@ save_token() (
 remove_token() {
     local token address
     token=$(compose exec -T prepare cat /keys/masters/ops.token 2>/dev/null) || return 0
-    CONFIG=$(compose config)
     for address in $(published_masters); do
         [ "$(cat "$TOKENS/$address" 2>/dev/null)" != "$token" ] || rm -f "$TOKENS/$address" "$TOKENS/$address.ca.pem"
     done
 }
 
-# Sets CONFIG to the merged configuration, SERVICES to its services and PROJECT to its name.
+# Saves a context with the masters in $1, and makes it the current one unless the user has chosen another. This machine
+# may have no `tiflow`, so the file is edited as text.
+save_context() {
+    local others first=${1%%$'\n'*} list=${1//$'\n'/\", \"}
+    others=$(other_contexts)
+    if grep -qE "^\s*contexts\s*=|^[^#=]*${CONTEXT}[]\"'. =]" <<<"$others"; then
+        echo "No context was saved, because this script cannot edit $CONTEXTS. To save one:"
+        echo "  tiflow config set-context $CONTEXT --master-addrs ${1//$'\n'/,}"
+        return 0
+    fi
+    local current="current-context = \"$CONTEXT\""$'\n'
+    local result="It is the current context, so \`tiflow\` and the Python client on this machine use this cluster."
+    if grep -qE "^[^#=]*current-context[\"']?\s*=" <<<"$others"; then
+        current=
+        result="Your current context is unchanged. To use this cluster: tiflow config use-context $CONTEXT"
+    fi
+    write_contexts "$current$others
+
+[contexts.$CONTEXT]
+master-addrs = [\"$list\"]
+ca-path = \"tokens/$first.ca.pem\"
+token-file = \"tokens/$first\""
+    echo "Saved the context $CONTEXT in $CONTEXTS, with all masters and an administrator's token."
+    echo "$result"
+}
+
+remove_context() {
+    grep -qsF "[contexts.$CONTEXT]" "$CONTEXTS" || return 0
+    local others
+    others=$(other_contexts)
+    write_contexts "$others"
+    echo "Removed the context $CONTEXT from $CONTEXTS."
+}
+
+# Prints the file of contexts without the context of this cluster. Comments are kept.
+other_contexts() {
+    [ -e "$CONTEXTS" ] || return 0
+    LC_ALL=C awk -v name="$CONTEXT" '
+        NR == 1 { sub(/^\357\273\277/, "") } # a byte order mark is valid only at the start of a file
+        /^[ \t]*\[/ { ours = index($0, "[contexts." name "]") }
+        $0 ~ "^[ \t]*current-context *= *." name "[\"\047]" { next }
+        !ours || /^[ \t]*#/
+    ' "$CONTEXTS"
+}
+
+# Replaces the file of contexts with the text $1, atomically. A link to the file is kept.
+write_contexts() {
+    local file draft
+    file=$(readlink -f "$CONTEXTS")
+    draft=$(mktemp "$file.XXXXXX")
+    printf '%s\n' "$1" >"$draft"
+    mv "$draft" "$file"
+}
+
+# Sets CONFIG to the merged configuration, SERVICES to its services, PROJECT to its name, and CONTEXT to the name of
+# the context for clients.
 read_config() {
     CONFIG=$(compose config) || fail "docker-compose cannot read $FILES; see its error above"
     SERVICES=$(compose config --services)
     PROJECT=$(sed -n 's/^name: //p' <<<"$CONFIG")
-    grep -qx server-master-0 <<<"$SERVICES" ||
-        fail "$FILES has no service server-master-0; the clusters of this project are ./$CLUSTERS/[13]m*.yaml"
+    CONTEXT=compose-$PROJECT
 }
 
 check_images() {
@@ -266,6 +325,8 @@ stop() {
     find_files "$@"
     need_docker
     need_compose
+    read_config
+    remove_context
     remove_token
     compose down --volumes --remove-orphans --timeout 20
 }

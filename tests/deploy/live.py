@@ -225,6 +225,21 @@ def call_from_the_host(cluster: Cluster) -> None:
     cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
 
 
+def call_from_the_host_without_the_first_master(cluster: Cluster) -> None:
+    first = cluster.masters[0]
+    cluster.docker("kill", cluster.container(first))
+
+    def roles() -> list[str]:
+        status = json.loads(cluster.tiflow_on_host("raft", "status", "--json"))
+        return sorted(master["role"] for master in status["masters"])
+
+    until("`raft status` shows a leader", lambda: roles() == ["follower", "leader", "unreachable"])
+    environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": str(CONFIG_HOME)}
+    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.Client().executors()", env=environment)
+    cluster.docker("start", cluster.container(first))
+    until("the master is healthy", lambda: cluster.health(first) == "healthy")
+
+
 def read_results_outside_the_network(cluster: Cluster) -> None:
     """With only the CA, the token of a submitter, and the published ports of a follower."""
     cluster.tiflow("project", "set", "outside")
@@ -260,6 +275,8 @@ def _stop(cluster: Cluster) -> None:
     volumes = cluster.docker("volume", "ls", "--quiet", "--filter", "label=com.docker.compose.project=tiflow").split()
     if left := [*cluster.services(), *volumes, *CONFIG_HOME.glob("tiflow/tokens/*")]:
         raise Failed(f"still there after stop: {left}")
+    if contexts := json.loads(cluster.tiflow_on_host("config", "list", "--json")):
+        raise Failed(f"still there after stop: {contexts}")
 
 
 def reinstall_with_the_old_data(cluster: Cluster) -> None:
@@ -340,6 +357,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         keep_keys_private,
         keep_tasks_apart,
         call_from_the_host,
+        call_from_the_host_without_the_first_master,
         read_results_outside_the_network,
         kill_leader,
         pause_mysql,

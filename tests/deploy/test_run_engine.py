@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.tools import ENGINE, REPOSITORY, run, tool
+from tiflow.client.contexts import Context, read_config
+from tiflow.client.target import choose
 
 COMPOSE = ENGINE / "docker-compose"
 SCRIPT = str(ENGINE / "run-engine.sh")
@@ -141,6 +143,60 @@ def test_the_token_for_clients_is_saved_privately_and_removed_with_the_cluster(d
     (tokens / "127.0.0.1:10240").write_text("of another cluster")
     assert docker.run_engine("stop", "3m1e.yaml")[0] == 0
     assert sorted(path.name for path in tokens.iterdir()) == ["127.0.0.1:10240", "127.0.0.1:10240.ca.pem"]
+
+
+@pytest.fixture
+def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file of contexts, which the script and the client in this process share."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("TIFLOW_MASTER_ADDRS", raising=False)
+    (tmp_path / "config/tiflow").mkdir(parents=True)
+    return tmp_path / "config/tiflow/config.toml"
+
+
+def test_clients_use_all_masters_until_the_cluster_is_stopped(docker: FakeDocker, contexts: Path):
+    docker.run_engine("deploy", "3m1e.yaml")
+    _, output = docker.run_engine("deploy", "3m1e.yaml")
+
+    name, context = choose(Context())
+    assert context.master_addrs == ("127.0.0.1:10240", "127.0.0.1:11240", "127.0.0.1:12240")
+    assert Path(context.token_file).read_text() == "tf_secret\n"
+    assert Path(context.ca_path).read_text() == "CA\n"
+    assert f"Saved the context {name} in {contexts}" in output
+
+    _, output = docker.run_engine("stop", "3m1e.yaml")
+
+    assert f"Removed the context {name}" in output
+    assert choose(Context()) == ("", Context(("127.0.0.1:10240",)))
+
+
+def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, tmp_path: Path):
+    before = 'current-context = "prod"\n\n[contexts.prod]  # important\nmaster-addrs = ["ip0:10240"]\n'
+    later = '# added later\n[contexts.compose-tiflow-2]\nmaster-addrs = ["ip1:10240"]\n'
+    contexts.symlink_to(tmp_path / "dotfile")
+    contexts.write_text(before)
+
+    _, output = docker.run_engine("deploy", "1m1e.yaml")
+
+    assert "tiflow config use-context compose-tiflow" in output
+    assert read_config().current_context == "prod"
+    assert read_config().get("compose-tiflow").master_addrs == ("127.0.0.1:10240",)
+
+    contexts.write_text(contexts.read_text() + later)
+    docker.run_engine("stop", "1m1e.yaml")
+
+    assert contexts.read_text() == f"{before}\n{later}"
+    assert contexts.is_symlink()
+
+
+def test_a_file_of_contexts_that_a_new_table_would_break_is_not_changed(docker: FakeDocker, contexts: Path):
+    inline = 'contexts = {prod = {master-addrs = ["ip0:10240"]}}\n'
+    contexts.write_text(inline)
+
+    code, output = docker.run_engine("deploy", "1m1e.yaml")
+
+    assert (code, contexts.read_text()) == (0, inline)
+    assert "tiflow config set-context compose-tiflow --master-addrs 127.0.0.1:10240" in output
 
 
 def test_services_that_are_not_in_the_file_are_removed_and_listed(docker: FakeDocker):
