@@ -118,6 +118,7 @@ deploy() {
     check_images
     check_data
     check_running
+    check_members
     check_ports
     if ! compose up --detach --remove-orphans --wait --wait-timeout "$READY_S"; then
         show_trouble >&2
@@ -284,6 +285,22 @@ check_running() {
         fail "a cluster with other masters is running ($masters), and the number of masters cannot change: deploy a file with the same masters, or move the cluster (docs/runbooks.md)"
     gone=$(comm -23 <(echo "$there") <(sort -u <<<"$SERVICES") | paste -sd ' ')
     [ -z "$gone" ] || echo "removing what is not in $FILES: $gone"
+}
+
+# Refuses the data of a cluster with another number of masters. Only the masters and root can read that data, so a
+# container reads it.
+check_members() {
+    grep -q '^ *tiflow.data: ' <<<"$CONFIG" || return 0
+    local wanted found identities members
+    wanted=$(grep -c '^server-master-' <<<"$SERVICES")
+    # fails if there is no data yet
+    identities=$(docker run --rm --network none --user 0:0 --volume "$DATA:/masters:ro" --entrypoint sh "$TIFLOW_IMAGE" \
+        -c "cat /masters/[1-$wanted]/raft/identity.json" 2>/dev/null) || return 0
+    while read -r members; do
+        found=$(awk -F , '{ print NF }' <<<"$members")
+        [ "$found" = "$wanted" ] ||
+            fail "$DATA has the data of a cluster with $found master(s), but $FILES has $wanted, and the number of masters cannot change: to delete the old cluster and its jobs, run \`$0 stop $FILES && sudo rm -rf $(printf %q "$DATA")\` and deploy again; to keep it, set TIFLOW_DATA to another directory"
+    done < <(grep -o '"members":\[[^]]*' <<<"$identities")
 }
 
 # Reports ports that are in use. The error of docker itself is hard to understand.

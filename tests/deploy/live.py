@@ -298,8 +298,15 @@ def reinstall_with_the_old_data(cluster: Cluster) -> None:
         raise Failed("the token of the removed installation still works")
 
 
+def _check_old_data_is_refused(cluster: Cluster, file: str) -> None:
+    message = cluster.rejection("deploy", file)
+    if f"sudo rm -rf {DATA}" not in message or cluster.services():
+        raise Failed(f"{file} was started, or the message does not name the remedy: {message}")
+
+
 def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
     _stop(cluster)
+    _check_old_data_is_refused(cluster, "1m1e.yaml")
     shutil.rmtree(DATA)
     cluster.deploy("1m1e.yaml", image=LOCAL_IMAGE)
     if jobs := json.loads(cluster.tiflow("job", "list", "--json")):
@@ -310,6 +317,8 @@ def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
         raise Failed(f"expected 3 executors, got {cluster.executors()}")
     cluster.submit("single", 12)
     cluster.finished("single", 12)
+    _stop(cluster)
+    _check_old_data_is_refused(cluster, "3m1e.yaml")
 
 
 def run_the_pods_of_the_chart(cluster: Cluster) -> None:

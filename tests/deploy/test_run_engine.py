@@ -14,6 +14,7 @@ import pytest
 from tests.deploy.tools import ENGINE, REPOSITORY, run, tool
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.target import choose
+from tiflow.raft.identity import Identity, save_identity
 
 COMPOSE = ENGINE / "docker-compose"
 SCRIPT = str(ENGINE / "run-engine.sh")
@@ -25,6 +26,7 @@ version*) test ! -e "$FAKE/down" ;;
 "pull --quiet") echo "Error: no registry here" >&2; exit 1 ;;
 "ps --all") case $* in *tiflow.data*) cat "$FAKE/data" ;; *) cat "$FAKE/services" ;; esac ;;
 inspect*) cat "$FAKE/ports" ;;
+"run --rm") cat "$FAKE/identity.json" ;;
 "compose version") test -e "$FAKE/plugin" ;;
 compose*) shift; exec docker-compose "$@" ;;
 esac
@@ -217,6 +219,17 @@ def test_a_change_of_the_number_of_masters_is_rejected(docker: FakeDocker, file:
 
     assert "deploy a file with the same masters" in output
     assert "rm -rf" not in output
+
+
+@pytest.mark.parametrize(("masters", "same", "other"), [(1, "1m3e.yaml", "3m1e.yaml"), (3, "3m3e.yaml", "1m1e.yaml")])
+def test_the_data_of_another_number_of_masters_is_rejected(docker: FakeDocker, masters: int, same: str, other: str):
+    members = tuple(f"server-master-{number}:10240" for number in range(masters))
+    save_identity(docker.directory, Identity(cluster_id="c", name=members[0], members=members))
+
+    output = docker.rejection("deploy", other, TIFLOW_DATA="/srv/tiflow")
+
+    assert f"`{SCRIPT} stop {other} && sudo rm -rf /srv/tiflow`" in output
+    assert docker.run_engine("deploy", same)[0] == 0
 
 
 def test_a_deployed_cluster_keeps_its_data_directory(docker: FakeDocker):
