@@ -473,7 +473,8 @@ def _welcome(cluster: Cluster) -> None:
     commands, also = [f"{program} executor list"], ""
     if Path("examples/wordcount.toml").exists():
         commands.append(f"{program} job run examples/wordcount.toml")
-    commands.append(f"curl -H @{shlex.quote(str(cluster.directory / CURL_HEADER))} http://{http}/api/v1/jobs")
+    header = shlex.quote(str(cluster.directory / CURL_HEADER))
+    commands.append(f"curl -H @{header} --noproxy {HOST} http://{http}/api/v1/jobs")  # a proxy would see the token
     if (has_context := _has_context()) or not cluster.is_default:
         reason = (
             "they use a context otherwise" if has_context else f"no master has the default address, {DEFAULT_ADDRESS}"

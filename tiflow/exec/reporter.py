@@ -82,7 +82,7 @@ def _send(
 ) -> pb.LeaderMessage | None:
     """Send messages to a master. Return its reply, apart from acknowledgments; None: the master is unavailable."""
     try:
-        with open_channel(address, credentials, [("grpc.enable_http_proxy", 0)]) as to_master:
+        with open_channel(address, credentials, ()) as to_master:
             call: Iterator[pb.LeaderMessage] = SessionsStub(to_master).Session(
                 iter(messages), timeout=max(timeout_s, 0.01)
             )

@@ -4,6 +4,7 @@ from typing import Final
 
 import grpc
 
+from tiflow.grpc_channel import new_channel
 from tiflow.raft.api import Security
 from tiflow.raft.direct import MESSAGE_BYTES_MAX
 
@@ -24,6 +25,5 @@ def open_channel(address: str, security: Security | None, connect_timeout_s: flo
         ("grpc.min_reconnect_backoff_ms", round(connect_timeout_s * 1000)),
     ]
     options += security.channel_options(address) if security else []
-    if (credentials := security.channel_credentials() if security else None) is None:
-        return grpc.aio.insecure_channel(address, options)
-    return grpc.aio.secure_channel(address, credentials, options)
+    credentials = security.channel_credentials() if security else None
+    return new_channel(address, credentials, options, aio=True)

@@ -51,7 +51,6 @@ OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
-    ("grpc.enable_http_proxy", 0),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # finds a moved pod sooner (default: 30 s)
     # Firewalls drop idle connections silently. Pings prevent that, and detect a dead connection within 9 s, which is
     # before a call fails.

@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.files import memory_file
+from tiflow.grpc_channel import new_channel
 from tiflow.rpc import guest
 from tiflow.rpc.local import LocalKey
 from tiflow.security.principal import MASTER, UNVERIFIED, Principal
@@ -350,20 +351,20 @@ Options: TypeAlias = Sequence[tuple[str, Any]]
 
 def open_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
     """Open a channel for threads. Raises InvalidArgument if a certificate cannot be read."""
-    return _open(grpc, address, credentials, options, to_master)
+    return _open(address, credentials, options, to_master, aio=False)
 
 
 def open_aio_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
     """Open a channel for an event loop. Raises InvalidArgument if a certificate cannot be read."""
-    return _open(grpc.aio, address, credentials, options, to_master)
+    return _open(address, credentials, options, to_master, aio=True)
 
 
-def _open(module: Any, address: str, credentials: Credentials, options: Options, to_master: bool) -> Any:
+def _open(address: str, credentials: Credentials, options: Options, to_master: bool, *, aio: bool) -> Any:
     if credentials is not None:
         options = [*options, *credentials.channel_options(address, to_master=to_master)]
     if isinstance(credentials, Tls):
-        return module.secure_channel(address, credentials.channel_credentials(), options=options)
-    return module.insecure_channel(address, options=options)
+        return new_channel(address, credentials.channel_credentials(), options, aio=aio)
+    return new_channel(address, None, options, aio=aio)
 
 
 def fetch_authority(address: str, digest: str) -> bytes | None:

@@ -1,6 +1,11 @@
 import asyncio
 
+import grpc
+import pytest
+
 from tests.unit.raft.conftest import until
+from tiflow.raft import channel
+from tiflow.rpc import tls
 
 
 async def test_a_peer_with_a_slow_handshake_is_reached(make_cluster):
@@ -30,3 +35,24 @@ async def test_a_peer_with_a_slow_handshake_is_reached(make_cluster):
 
         await cluster.stop()
         await asyncio.gather(*proxies, return_exceptions=True)
+
+
+@pytest.mark.parametrize("variable", ["grpc_proxy", "https_proxy", "http_proxy"])
+async def test_channels_ignore_the_proxy_of_the_machine(variable: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv(variable, "http://127.0.0.1:1")
+    monkeypatch.delenv("no_proxy", raising=False)
+    server = grpc.aio.server()
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+
+    try:
+        async with (
+            channel.open_channel(address, None, 20) as to_peer,
+            tls.open_aio_channel(address, None, ()) as other,
+        ):
+            for one in (to_peer, other):
+                with pytest.raises(grpc.aio.AioRpcError) as answer:
+                    await one.unary_unary("/no/method")(b"")
+                assert answer.value.code() == grpc.StatusCode.UNIMPLEMENTED  # so the server has answered
+    finally:
+        await server.stop(None)

@@ -153,9 +153,9 @@ async def _stream(port, credentials=None, **options):
     arguments = [(f"grpc.{name}", value) for name, value in options.items()]
     target = f"127.0.0.1:{port}"
     channel = (
-        grpc.aio.insecure_channel(target, arguments)
+        grpc.aio.insecure_channel(target, arguments)  # noqa: TID251
         if credentials is None
-        else grpc.aio.secure_channel(target, credentials, arguments)
+        else grpc.aio.secure_channel(target, credentials, arguments)  # noqa: TID251
     )
     async with channel:
         call = RaftStub(channel).Stream(compression=grpc.Compression.Gzip)
