@@ -37,11 +37,11 @@ class Http:
     def proof(self) -> dict[str, str]:
         return {"authorization": f"Bearer {self.token}"} if self.token else {}
 
-    def send(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
+    def send(self, method: str, path: str, body: Any = None, **headers: str | None) -> tuple[int, Any]:
         connection = HTTPSConnection(self.address, context=self._tls) if self._tls else HTTPConnection(self.address)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body)
         given = {"content_type": "application/json"} | self.proof | headers
-        named = {name.replace("_", "-"): text for name, text in given.items()}
+        named = {name.replace("_", "-"): text for name, text in given.items() if text is not None}
         try:
             connection.request(method, path if path.startswith("/") else PREFIX + path, data, named)
             response = connection.getresponse()
@@ -55,7 +55,7 @@ class Http:
         assert "sandbox" in response.headers["content-security-policy"]
         return response.status, answer
 
-    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Any:
+    def __call__(self, method: str, path: str, body: Any = None, **headers: str | None) -> Any:
         status, answer = self.send(method, path, body, **headers)
         assert status == 200, answer
         return answer
@@ -188,6 +188,30 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
     leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]
     assert leaders == [http("GET", "leader")["advertise_addr"]] == [cluster.addresses[cluster.wait_leader()]]
+
+
+@pytest.mark.parametrize(("target_tick", "content_type"), [(0, None), (3, "application/x-www-form-urlencoded")])
+def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick: int, content_type: str | None):
+    config = {"job-name": "trial", "worker-count": 1, "target-tick": target_tick, "inject-error-interval": 0}
+    config |= {
+        "etcd-watch-enable": True,
+        "etcd-endpoints": None,
+        "etcd-watch-prefix": "/a/",
+        "etcd-start-revision": 0,
+    }
+    body = {"type": "FakeJob", "config": b64encode(json.dumps(config).encode()).decode(), "selectors": []}
+    tenant = "tenant_id=&project_id=any"
+
+    id = http("POST", f"jobs?{tenant}", body, content_type=content_type)["id"]
+
+    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "Finished", within_s=60)
+    query = f"{tenant}&type=FakeJob&state=Finished&page_size=10&page_token="
+    (without,) = http("GET", f"jobs?{query}")["jobs"]
+    (listed,) = http("GET", f"jobs?{query}&include_config=true")["jobs"]
+    assert without["config"] == ""
+    assert json.loads(b64decode(listed["config"]))["worker-count"] == 1
+    http("POST", f"jobs/{id}/cancel", {"id": id, "tenantId": "a", "projectId": "b"}, content_type=content_type)
+    http("DELETE", f"jobs/{id}?{tenant}")
 
 
 @pytest.mark.parametrize(

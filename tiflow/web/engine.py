@@ -17,6 +17,10 @@ from tiflow.web.route import BODY_VALUES_MAX, Parameters, has_too_many_values
 OUR_TYPES = {"FakeJob": "fake", "CVSDemo": "cvs"}
 _THEIR_TYPES = {ours: theirs for theirs, ours in OUR_TYPES.items()}
 TOML_STEPS_MAX = 1_000_000
+#: The engine's clients send these in the query or the body, often with made-up values, so they choose no project.
+TENANT_FIELDS = ("tenant_id", "project_id", "tenantId", "projectId")
+#: keys of a FakeJob that have no effect here: jobs are named by their id, and there is no etcd to watch
+_UNUSED_FAKE_KEYS = ("job-name", "etcd-watch-enable", "etcd-endpoints", "etcd-watch-prefix", "etcd-start-revision")
 
 
 class EngineSelector(Parameters, frozen=True):
@@ -111,11 +115,26 @@ def spec_of(job: EngineJob) -> JobSpec:
         config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
     except ValueError as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
+    if job.type == "FakeJob":
+        config = _fake_config(config)
     spec = parse_job(
         {"type": OUR_TYPES.get(job.type, job.type), "config": config, "project": job.project}, "body", None, job.id
     )
     selectors = tuple(Selector(one.label, one.op.lower(), (one.target,)) for one in job.selectors)
     return replace(spec, groups=(replace(spec.groups[0], selectors=(*selectors, *spec.groups[0].selectors)),))
+
+
+def _fake_config(theirs: dict[str, Any]) -> dict[str, Any]:
+    """Translate the config of a FakeJob to the config of a `fake` job, which checks the values."""
+    config = {key: value for key, value in theirs.items() if key not in _UNUSED_FAKE_KEYS}
+    if "target-tick" in config:
+        config.setdefault("tick-interval", "50ms")  # the period of the engine's event loop
+    if config.get("target-tick") == 0:
+        config["target-tick"] = 1  # the engine ends such a job after its first tick, whereas a `fake` job never ends
+    interval_ns = config.get("inject-error-interval")
+    if isinstance(interval_ns, int):  # Go encodes a duration as nanoseconds
+        config["inject-error-interval"] = f"{interval_ns // 1_000_000}ms"
+    return config
 
 
 def _check_toml_size(data: bytes) -> None:

@@ -79,7 +79,21 @@ def _check_change(headers: Headers) -> None:
                     f"{name} = {value[:100]!r}: pages of other sites may not change anything; a proxy must pass on "
                     "the Host header"
                 )
-    kind = headers.get("content-type", "")
-    has_body = "transfer-encoding" in headers or headers.get("content-length", "").strip("0")
-    if has_body and kind.partition(";")[0].strip().lower() != "application/json":
-        raise NotJson(f"Content-Type = {kind[:100]!r}: must be application/json; with curl, use --json instead of -d")
+    if "transfer-encoding" in headers or headers.get("content-length", "").strip("0"):
+        _check_content_type(headers)
+
+
+def _check_content_type(headers: Headers) -> None:
+    """Refuse what an HTML form can send, because old browsers submit forms without an Origin header.
+
+    A form always sends a Content-Type, and cannot send a token. A script can leave out the Content-Type, but the
+    browser then adds Origin. Cookies and certificates do not count as a token here: a browser adds them by itself.
+    """
+    given = headers.get("content-type", "")
+    kind = given.partition(";")[0].strip().lower()
+    if not given or kind == "application/json":
+        return
+    has_token = headers.get("authorization", "").lower().startswith("bearer ")
+    if has_token and kind == "application/x-www-form-urlencoded":  # the default of `curl -d`
+        return
+    raise NotJson(f"Content-Type = {given[:100]!r}: must be application/json; with curl, use --json instead of -d")

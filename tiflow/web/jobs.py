@@ -5,11 +5,11 @@ from contextlib import aclosing, suppress
 from random import SystemRandom
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct, defstruct
+from msgspec import Meta, Struct, defstruct, msgpack
 from msgspec.structs import asdict, fields, replace
 
 from tiflow.clock import SystemClock
-from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tiflow.ids import new_id
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
@@ -23,10 +23,13 @@ from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
 
 WAIT_MS_MAX = 30_000
+PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after this many bytes
+
+IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
 
 
 _PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter)]
-JobList = defstruct("JobList", _PAGE_FIELDS, bases=(Page,), frozen=True)
+JobList = defstruct("JobList", [*_PAGE_FIELDS, ("include_config", IncludeConfig, False)], bases=(Page,), frozen=True)
 
 
 class DryRun(Parameters, frozen=True):
@@ -34,7 +37,7 @@ class DryRun(Parameters, frozen=True):
 
 
 class JobQuery(Parameters, frozen=True):
-    include_config: Annotated[bool, Meta(description="add the spec, with secrets masked")] = False
+    include_config: IncludeConfig = False
     wait: Annotated[str, Meta(description="wait up to this long, at most `30s`, for the end of the job")] = "0s"
     after_revision: Annotated[api.Count, Meta(description="`wait` also ends when `revision` is higher")] = 0
 
@@ -99,9 +102,27 @@ async def list_jobs(call: Call) -> Jobs:
     page = await find_jobs(call, wanted, call.position(api.Count, 0), call.query.size)
     is_counted = wanted.has_only_states and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None
-    jobs = [job_view(job) for job in page.jobs]
+    if call.query.include_config:
+        page = await _with_specs(call, page)
+        jobs = await call.master.compute(lambda: [job_view(job) for job in page.jobs], call.by)
+    else:
+        jobs = [job_view(job) for job in page.jobs]
     jobs = [replace(job, waiting=None) for job in jobs] if call.without_leader else jobs
     return Jobs(jobs, call.page_token(page.next) if page.next else "", total, page.counts, page.warning)
+
+
+async def _with_specs(call: Call, page: JobPage) -> JobPage:
+    """Add the spec to each job. Specs can be large, so the page may become shorter."""
+    jobs: list[JobInfo] = []
+    size_bytes = 0
+    for job in page.jobs:
+        if size_bytes > PAGE_BYTES_MAX:
+            return replace(page, jobs=tuple(jobs), next=jobs[-1].uid)
+        with suppress(NotFound):  # it was deleted after it was listed
+            found = await call.ask(api.GetJob(job.id, True))
+            jobs.append(replace(job, spec=found.spec))
+            size_bytes += len(msgpack.encode(found.spec))
+    return replace(page, jobs=tuple(jobs))
 
 
 async def find_jobs(call: Call, wanted: JobFilter, before_uid: int, limit: int) -> JobPage:

@@ -172,6 +172,7 @@ class Route(Struct, frozen=True):
     errors: tuple[int, ...] = ()  #: beyond those of all routes
     takes_key: bool = False  #: whether it reads the header Idempotency-Key
     converts_body: bool = False  #: whether the handler gets the body as a dict, to give better errors
+    ignored: tuple[str, ...] = ()  #: names that the query and the body may have, without any effect
 
     @property
     def role(self) -> str:
@@ -211,7 +212,10 @@ class Route(Struct, frozen=True):
         if wanted not in CONSISTENCIES:
             raise InvalidArgument(f"consistency = {wanted[:40]!r}: must be strong, available or stale")
         master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
-        query, body = _query(request, self.query), _json_object(await read_body(request, BODY_BYTES_MAX))
+        query = _query(request, self.query, self.ignored)
+        body = _json_object(await read_body(request, BODY_BYTES_MAX))
+        for name in self.ignored:
+            body.pop(name, None)
         return Call(
             master,
             request.scope[CALLER],
@@ -322,9 +326,11 @@ def _json_object(data: bytes) -> dict[str, Any]:
         raise InvalidArgument(f"body: must be a JSON object ({error})") from None
 
 
-def _query(request: Request, kind: type[Struct]) -> Any:
+def _query(request: Request, kind: type[Struct], ignored: tuple[str, ...]) -> Any:
     given: dict[str, Any] = {}
     for name, value in request.query_params.multi_items():
+        if name in ignored:
+            continue
         if name == "consistency" and request.method in ("GET", "HEAD"):
             continue
         if name in _lists(kind):

@@ -36,7 +36,15 @@ _VIEWS: dict[Any, tuple[Any, Callable[[Any], Any]]] = {
 }
 
 
-def direct(method: str, path: str, summary: str, kind: Any, errors: tuple[int, ...] = (), key: str = "") -> Route:
+def direct(
+    method: str,
+    path: str,
+    summary: str,
+    kind: Any,
+    errors: tuple[int, ...] = (),
+    key: str = "",
+    ignored: tuple[str, ...] = (),
+) -> Route:
     """Return the route of a method. Its fields come from the path, and from the query (GET) or the body. With `key`,
     the answer is an object that has the reply under this key."""
     own = {field.name for field in fields(kind)} & {"token", "token_at_ms"}
@@ -56,19 +64,26 @@ def direct(method: str, path: str, summary: str, kind: Any, errors: tuple[int, .
         return view(await call.ask(request))
 
     query, body = (parameters, None) if method == "GET" else (None, parameters)
-    return Route(method, path, summary, handler, answer, query or Parameters, body, errors, bool(own))
+    return Route(
+        method, path, summary, handler, answer, query or Parameters, body, errors, bool(own), ignored=ignored
+    )
 
 
 # fmt: off
 ROUTES = (
-    Route("GET", "jobs", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList),
+    Route("GET", "jobs", "List jobs, the newest first", jobs.list_jobs, jobs.Jobs, jobs.JobList,
+          ignored=engine.TENANT_FIELDS),
     Route("POST", "jobs", "Submit a job", jobs.submit_job, engine.Job, jobs.DryRun,
-          (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True),
+          (JobFile, engine.EngineJob), errors=(404, 409, 429), takes_key=True, converts_body=True,
+          ignored=engine.TENANT_FIELDS),
     Route("POST", "jobs/bulk", "Cancel, pause, resume or delete up to 1,000 jobs", bulk.change_jobs,
           bulk.BulkResult, jobs.DryRun, bulk.Bulk, (409,)),
-    Route("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery),
-    direct("DELETE", "jobs/{id}", "Delete a job that has ended", api.DeleteJob, (409, 429)),
-    direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob),
+    Route("GET", "jobs/{id}", "Get a job, or wait for it", jobs.get_job, engine.Job, jobs.JobQuery,
+          ignored=engine.TENANT_FIELDS),
+    direct("DELETE", "jobs/{id}", "Delete a job that has ended", api.DeleteJob, (409, 429),
+           ignored=engine.TENANT_FIELDS),
+    direct("POST", "jobs/{id}/cancel", "Cancel a job", api.CancelJob,
+           ignored=("id", *engine.TENANT_FIELDS)),  # the engine's clients repeat the id in the body
     direct("POST", "jobs/{id}/pause", "Stop placing the tasks of a job", api.PauseJob),
     direct("POST", "jobs/{id}/resume", "Resume a paused job", api.ResumeJob),
     direct("POST", "jobs/{id}/retry", "Run failed and canceled tasks again", api.RetryJob, (409, 429)),

@@ -11,8 +11,8 @@ import pytest
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.masking import MASK
-from tiflow.spec.views import JobInfo
-from tiflow.web import bulk, results
+from tiflow.spec.views import JobInfo, JobPage
+from tiflow.web import bulk, jobs, results
 from tiflow.web.downloads import read_executor
 from tiflow.web.engine import EngineJob, job_view, spec_of
 from tiflow.web.guard import Guard
@@ -92,3 +92,43 @@ async def test_other_sites_cannot_read_the_ids_of_jobs_from_metrics(path: str, i
     scope = {"type": "http", "method": "GET", "path": path, "headers": [(b"host", b"evil.example")]}
     await Guard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
     assert app.called == is_open
+
+
+FORM = "application/x-www-form-urlencoded"
+
+
+@pytest.mark.parametrize(
+    ("headers", "passes"),
+    [
+        ({}, True),
+        ({"origin": "http://evil.example"}, False),
+        ({"content-type": FORM, "authorization": "Bearer tf_a_b"}, True),
+        ({"content-type": FORM, "authorization": "Basic YTpi", "cookie": "tiflow=00"}, False),
+        ({"content-type": FORM}, False),
+        ({"content-type": "text/plain"}, False),
+        ({"content-type": "multipart/form-data; boundary=x"}, False),
+    ],
+)
+async def test_a_body_that_another_site_can_send_is_refused(headers: dict[str, str], passes: bool):
+    headers = {"host": "localhost", "content-length": "2"} | headers
+    encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+    scope = {"type": "http", "method": "POST", "path": "/api/v1/jobs", "headers": encoded}
+    await Guard(app := AsyncMock(), (), lambda _: None)(scope, AsyncMock(), AsyncMock())
+    assert app.called == passes
+
+
+def test_the_engine_gives_durations_in_nanoseconds():
+    spec = spec_of(EngineJob(type="FakeJob", config=b'{"inject-error-interval": 3000000000}'))
+    config = json.loads(job_view(JobInfo("j", 1, "Created", spec=spec)).config)
+    assert config == {"inject-error-interval": "3000ms"}
+
+
+async def test_a_page_with_large_configs_ends_early(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(jobs, "PAGE_BYTES_MAX", 15_000)
+    spec = spec_of(EngineJob(type="fake", config=json.dumps({"text": "x" * 10_000}).encode()))
+    page = JobPage(tuple(JobInfo(f"j{uid}", uid, "Created") for uid in (3, 2, 1)))
+    call = call_of(None, ask=AsyncMock(return_value=JobInfo("j", 1, "Created", spec=spec)))
+
+    page = await jobs._with_specs(call, page)
+
+    assert ([job.id for job in page.jobs], page.next) == (["j3", "j2"], 2)
