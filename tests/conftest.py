@@ -27,6 +27,8 @@ os.environ["SSL_CERT_FILE"] = os.devnull
 os.environ.pop("TIFLOW_CONTEXT", None)
 os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="tiflow-config-")
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
+# `tiflow dev` keeps its cluster there
+os.environ["XDG_DATA_HOME"] = os.path.join(os.environ["XDG_CONFIG_HOME"], "data")
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
 SLOW = (

@@ -94,7 +94,7 @@ check_python() {
         fail "$PYTHON is not installed; install Python 3.11 or newer (apt-get install python3-venv), or name it with --python"
     "$PYTHON" -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
         fail "$PYTHON is $("$PYTHON" -V 2>&1), but tiflow needs 3.11 or newer; name another one with --python"
-    "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null ||
+    "$PYTHON" -I -c 'import ensurepip, venv' 2>/dev/null ||
         fail "$PYTHON cannot create virtual environments; install that part of Python (apt-get install python3-venv)"
 }
 

@@ -429,7 +429,7 @@ def test_a_durable_job_shows_its_steps_and_takes_a_signal(person: Person, cluste
 def test_dev_opens_the_dashboard_with_no_token_in_arguments(browser: Browser, popen, tmp_path: Path):
     argv = [sys.executable, "-m", "tiflow", "dev", "--open", "--masters=1", "--executors=0", "--port-base=0"]
     env = os.environ | {"BROWSER": f"ln -s %s {tmp_path}/opened", "http_proxy": "http://127.0.0.1:1", "no_proxy": ""}
-    dev = popen(argv, env=env, stdout=PIPE, text=True)
+    dev = popen([*argv, "--temporary"], env=env, stdout=PIPE, text=True)
     welcome = "".join(takewhile(lambda line: "Ctrl-C" not in line, dev.stdout))
     eventually((tmp_path / "opened").is_symlink)
     opened, (curl,) = os.readlink(tmp_path / "opened"), re.findall("curl -H .*", welcome)

@@ -1,17 +1,43 @@
-"""`tiflow dev --sandbox`, and what jobs notice of a sandbox."""
+"""`tiflow dev`: what it keeps between starts, and what jobs notice of its sandbox."""
 
 import json
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import tiflow
+from tiflow.errors import NotFound
 from tiflow.exec.sandbox.policy import Kernel, Wish, decide
+
+
+def test_dev_keeps_its_jobs_and_ignores_the_modules_of_the_current_directory(
+    popen: Callable[..., subprocess.Popen], tmp_path: Path
+):
+    for name in ("secrets.py", "click.py"):
+        (tmp_path / name).write_text("raise SystemExit('a module of the project was imported')")
+
+    @contextmanager
+    def started(*options: str) -> Iterator[tiflow.Client]:
+        argv = [sys.executable, "-P", "-m", "tiflow", "dev", "--masters=1", "--port-base=0", "--json", *options]
+        environment = os.environ | {"XDG_DATA_HOME": str(tmp_path / "data")}
+        dev = popen(argv, cwd=tmp_path, env=environment, stdout=subprocess.PIPE)
+        with tiflow.Client(json.loads(dev.stdout.readline())["master_addrs"]) as client:
+            yield client
+        dev.terminate()
+        assert dev.wait() == 0
+
+    with started("--executors=0") as client:
+        id = client.run_command(["echo", "kept"], result="stdout").id
+    with started("--executors=1") as client:
+        assert [result.value.strip() for result in client.job(id).results()] == ["kept"]
+    with started("--executors=0", "--fresh") as client, pytest.raises(NotFound):
+        client.get(id)
 
 
 def test_landlock_is_the_second_choice_if_it_would_forbid_new_files_beside_the_data_directory():

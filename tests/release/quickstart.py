@@ -20,6 +20,7 @@ def shell(command: str) -> str:
 def main(readme: str, version: str) -> None:
     assert [name for _, name in socket.if_nameindex() if name.startswith("eth")] == [], "this machine has a network"
     os.environ["HOME"] = tempfile.mkdtemp()
+    os.environ.pop("XDG_DATA_HOME", None)  # `tiflow dev` would keep its cluster there
     os.chdir(os.environ["HOME"])
     assert shell("tiflow --version").strip() == version
     for name, content in re.findall(r"Save this as `(.+?)`:\n\n```\w+\n(.*?)```", readme, re.DOTALL):

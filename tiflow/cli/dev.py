@@ -48,13 +48,16 @@ PLAN = "plan.json"  #: names and addresses, reused by the next start
 DESCRIPTION = "dev.json"  #: exists while the cluster is running
 #: Files with the token, which all users of the machine could read in the arguments of a browser or of curl
 LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
+_START_EMPTY = "use --fresh to delete this cluster and its jobs, or --temporary to start a separate one"
 
 
 @command(local=True)
+@click.option("--data-dir", metavar="DIR", help="Directory for all data. Default: ~/.local/share/tiflow/dev.")
+@click.option("--fresh", is_flag=True, help="Delete the saved cluster and its jobs, and start an empty one.")
+@click.option("--temporary", is_flag=True, help="Start a separate, empty cluster, and delete it at the end.")
 @click.option(
-    "--data-dir", metavar="DIR", help="Directory for all data. Default: a temporary directory, removed at the end."
+    "--masters", type=click.IntRange(1, 7), metavar="N", help="Number of masters of a new cluster. Default: 3."
 )
-@click.option("--masters", default=3, type=click.IntRange(1, 7), metavar="N", help="Number of masters. Default: 3.")
 @click.option(
     "--executors", default=2, type=click.IntRange(0, 64), metavar="N", help="Number of executors. Default: 2."
 )
@@ -81,7 +84,9 @@ LOGIN_PAGE, CURL_HEADER = "dashboard.html", "curl-header"
 @click.option("--parent", type=int, hidden=True, help="Also stop when this process, the parent, has ended.")
 def dev(
     data_dir: str | None,
-    masters: int,
+    fresh: bool,
+    temporary: bool,
+    masters: int | None,
     executors: int,
     slots: int,
     port_base: int | None,
@@ -96,23 +101,36 @@ def dev(
     The first master listens on 127.0.0.1:10240, the default address of clients. Ports in use are replaced by free
     ones.
 
+    The cluster keeps its jobs, and continues them at its next start. Its masters keep their number and their ports
+    until you use --fresh.
+
     You can kill processes to see what happens: they are not restarted. DIR/dev.json has the addresses and pids,
     DIR/NAME.log the log of each process.
 
     \b
     Examples:
       tiflow dev --open
+      tiflow dev --fresh
       tiflow dev --masters 1 --executors 4 --slots 2 --data-dir ./dev
     """
     only_on_linux()
-    if masters % 2 == 0:
+    if masters is not None and masters % 2 == 0:
         raise InvalidArgument(
             f"--masters = {masters}: must be 1, 3, 5 or 7 (an even number tolerates no more failures than one master "
             "less)"
         )
+    if temporary and data_dir is not None:
+        raise InvalidArgument(f"--data-dir = {data_dir}: cannot be combined with --temporary; remove one of them")
+    if sandbox in ("user", "strict") and os.geteuid() == 0 and data_dir is None and not temporary:
+        raise InvalidArgument(
+            f"--sandbox = {sandbox}: tasks run as other users, who cannot reach the data in your home directory; add "
+            "--temporary, or --data-dir /var/tmp/tiflow-dev"
+        )
     with ExitStack() as stack:
-        directory = _directory(data_dir, stack)
+        directory = _directory(data_dir, temporary, stack)
         _lock(directory, stack)
+        if fresh:
+            _delete_cluster(directory)
         stop = _StopSignals()
         children = _plan(directory, masters, executors, port_base)
         cluster = Cluster(directory, children, slots, job_types, master_config, sandbox or "basic")
@@ -130,7 +148,7 @@ def dev(
         cluster.write_tokens()
         _write_json(directory / DESCRIPTION, cluster.describe())
         if not print_data(cluster.describe()):
-            _welcome(cluster)
+            _welcome(cluster, temporary)
         if sandbox:
             cluster.report_sandbox()
         if opens and not open_browser(page := (directory / LOGIN_PAGE).as_uri()):
@@ -195,7 +213,8 @@ class Cluster:
             self._logs.append(log)
             child.log_start = log.tell()
             child.process = subprocess.Popen(
-                [sys.executable, "-m", "tiflow", *self._arguments(child)],
+                # -P: a secrets.py or click.py in the current directory must not replace the real module
+                [sys.executable, "-P", "-m", "tiflow", *self._arguments(child)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -343,12 +362,22 @@ class _StopSignals:
         self.asked = True
 
 
-def _directory(data_dir: str | None, stack: ExitStack) -> Path:
-    if data_dir is not None:
-        return prepare_data_dir(data_dir, "--data-dir").resolve()
-    temporary = tempfile.mkdtemp(prefix="tiflow-dev-")
-    stack.callback(remove_tree, temporary)
-    return Path(temporary).resolve()
+def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:
+    if temporary:
+        data_dir = tempfile.mkdtemp(prefix="tiflow-dev-")
+        stack.callback(remove_tree, data_dir)
+    elif data_dir is None:
+        data_home = os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
+        data_dir = os.path.join(data_home, "tiflow", "dev")
+    return prepare_data_dir(data_dir, "--data-dir").resolve()
+
+
+def _delete_cluster(directory: Path) -> None:
+    """Delete only the files of the cluster, because the directory may also contain files of the user."""
+    for child in _saved_children(directory):
+        remove_tree(str(directory / child.name))
+        (directory / f"{child.name}.log").unlink(missing_ok=True)
+    (directory / PLAN).unlink(missing_ok=True)
 
 
 def _let_tasks_pass(directory: Path, children: Sequence[Child], stack: ExitStack) -> None:
@@ -373,30 +402,68 @@ def _lock(directory: Path, stack: ExitStack) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise FailedPrecondition(
-            f"--data-dir = {directory}: is in use by another `tiflow dev`; stop it, or use another directory"
+            f"--data-dir = {directory}: is in use by another `tiflow dev`; stop it, or start a second cluster with "
+            "--temporary or another --data-dir"
         ) from None
 
 
-def _plan(directory: Path, masters: int, executors: int, port_base: int | None) -> list[Child]:
-    """Return the processes with names and addresses. A directory that was used before keeps them."""
-    plan = directory / PLAN
-    if plan.exists():
-        # masters identify each other by address, so the ports must not change
-        children = [Child(*one) for one in json.loads(plan.read_text(encoding="utf-8"))]
-        before = [sum(child.kind == kind for child in children) for kind in ("master", "executor")]
-        if before != [masters, executors]:
+def _plan(directory: Path, masters: int | None, executors: int, port_base: int | None) -> list[Child]:
+    """Return the processes with names and addresses, and save them for the next start.
+
+    Masters identify each other by their gRPC addresses, so a saved cluster must keep these addresses.
+    """
+    saved = _saved_children(directory)
+    saved_addresses = [child.addr for child in saved if child.kind == "master"]
+    if masters is None:
+        masters = len(saved_addresses) or 3
+    if saved and masters != len(saved_addresses):
+        raise FailedPrecondition(
+            f"--masters = {masters}: the cluster in {directory} has {len(saved_addresses)}, which cannot change; "
+            f"leave out --masters, or {_START_EMPTY}"
+        )
+    children = _new_children(masters, executors, port_base)
+    if not port_base:
+        saved_by_name = {child.name: child for child in saved}
+        children = [saved_by_name.get(child.name, child) for child in children]
+        _replace_used_ports(children)
+    for address, child in zip(saved_addresses, children, strict=False):
+        if child.addr != address and port_base:
             raise FailedPrecondition(
-                f"--data-dir = {directory}: contains a cluster of {before[0]} masters and {before[1]} executors; "
-                "use the same numbers, or another directory"
+                f"--port-base = {port_base}: the cluster in {directory} has a master at {address}, which cannot "
+                f"change; leave out --port-base, or {_START_EMPTY}"
             )
-        return children
-    addresses = iter([f"{HOST}:{port}" for port in _ports(masters, executors, port_base)])
-    children = [
+        if child.addr != address:
+            raise FailedPrecondition(
+                f"the cluster in {directory} needs {address}, which is in use; stop what listens there, or "
+                f"{_START_EMPTY}"
+            )
+    unused = saved[len(children) :]  # executors whose data stays, for a later start or for --fresh
+    _write_json(directory / PLAN, [(child.kind, child.name, child.addr, child.http) for child in children + unused])
+    return children
+
+
+def _saved_children(directory: Path) -> list[Child]:
+    plan = directory / PLAN
+    if not plan.exists():
+        return []
+    return [Child(*one) for one in json.loads(plan.read_text(encoding="utf-8"))]
+
+
+def _new_children(masters: int, executors: int, port_base: int | None) -> list[Child]:
+    """Return the processes with the ports that they prefer. Port 0 stands for any free port."""
+    count = 2 * masters + executors
+    if port_base is None:
+        ports = [port + PORT_STEP * number for number in range(masters) for port in (PORT, HTTP_PORT)]
+        ports += range(EXECUTOR_PORT, EXECUTOR_PORT + executors)
+    elif port_base == 0:
+        ports = [0] * count
+    else:
+        ports = list(range(port_base, port_base + count))
+    addresses = (f"{HOST}:{port}" for port in ports)
+    return [
         *(Child("master", f"m{number}", next(addresses), next(addresses)) for number in range(masters)),
         *(Child("executor", f"e{number}", next(addresses)) for number in range(executors)),
     ]
-    _write_json(plan, [(child.kind, child.name, child.addr, child.http) for child in children])
-    return children
 
 
 def _write_json(target: Path, value: object) -> None:
@@ -405,28 +472,23 @@ def _write_json(target: Path, value: object) -> None:
     draft.replace(target)
 
 
-def _ports(masters: int, executors: int, base: int | None) -> list[int]:
-    """Choose the ports: gRPC and HTTP for each master, then one for each executor."""
-    wanted = 2 * masters + executors
-    if base:
-        return list(range(base, base + wanted))
-    usual = [port + PORT_STEP * number for number in range(masters) for port in (PORT, HTTP_PORT)]
-    usual += range(EXECUTOR_PORT, EXECUTOR_PORT + executors)
-    with ExitStack() as stack:  # ports stay bound until all are chosen, so that they differ
+def _replace_used_ports(children: Sequence[Child]) -> None:
+    """Replace each port that is 0 or in use by a free one."""
+    with ExitStack() as stack:  # ports stay in use until all are chosen, so that they differ
 
-        def hold(port: int) -> int:
-            one = stack.enter_context(socket.socket())
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a previous cluster may have left connections
-            one.bind((HOST, port))
-            return int(one.getsockname()[1])
-
-        ports = []
-        for port in usual if base is None else [0] * wanted:
+        def hold(address: str) -> str:
+            # this sets SO_REUSEADDR, because a previous cluster may have left connections
             try:
-                ports.append(hold(port))
+                server = socket.create_server((HOST, int(address.rpartition(":")[2])))
             except OSError:
-                ports.append(hold(0))
-        return ports
+                server = socket.create_server((HOST, 0))
+            stack.enter_context(server)
+            return f"{HOST}:{server.getsockname()[1]}"
+
+        for child in children:
+            child.addr = hold(child.addr)
+            if child.http:
+                child.http = hold(child.http)
 
 
 def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.socket]:
@@ -462,7 +524,7 @@ def _pid(child: Child) -> int:
     return child.process.pid if child.process is not None else 0
 
 
-def _welcome(cluster: Cluster) -> None:
+def _welcome(cluster: Cluster, temporary: bool = False) -> None:
     print_table(
         ("NAME", "GRPC", "HTTP", "PID"),
         [(child.name, child.addr, child.http or "-", _pid(child)) for child in cluster.children],
@@ -486,6 +548,9 @@ def _welcome(cluster: Cluster) -> None:
     if (environment := os.environ.get("VIRTUAL_ENV")) and program == "tiflow":
         commands.insert(0, f". {environment}/bin/activate")
     lines = "\n".join(f"    {command}" for command in commands)
+    ending = "Its jobs are kept for the next start; add --fresh to start without them."
+    if temporary:
+        ending = "Its data is then deleted."
     echo(
         f"""
 The cluster is ready.
@@ -499,7 +564,7 @@ Try it in another terminal:
 
 {lines}
 {also}
-Press Ctrl-C to stop the cluster.""",
+Press Ctrl-C to stop the cluster. {ending}""",
         indent=0,
     )
 

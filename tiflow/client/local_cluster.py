@@ -31,7 +31,7 @@ def local_cluster() -> Iterator[str]:
     options = ["--masters=1", "--executors=1", f"--slots={slots}", "--port-base=0", f"--parent={pid}", "-o", "jsonl"]
     with tempfile.TemporaryFile() as errors:
         process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "tiflow", "dev", *options],
+            [sys.executable, "-P", "-m", "tiflow", "dev", "--temporary", *options],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=errors,

@@ -14,6 +14,7 @@ from tiflow.cli.dev import Cluster, _plan
 from tiflow.cli.main import main
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import write_file
+from tiflow.values import parse_address
 
 
 def test_ports_follow_from_the_base(tmp_path: Path):
@@ -91,8 +92,43 @@ def test_a_directory_keeps_its_addresses(tmp_path: Path):
     children = _plan(tmp_path, 1, 1, 0)
 
     assert _plan(tmp_path, 1, 1, 0) == children
-    with pytest.raises(FailedPrecondition, match="contains a cluster of 1 masters and 1 executors"):
+    assert _plan(tmp_path, None, 1, None) == children
+    with pytest.raises(FailedPrecondition, match=r"--masters = 3: .* has 1, .* --fresh"):
         _plan(tmp_path, 3, 1, 0)
+    with pytest.raises(FailedPrecondition, match=r"--port-base = 20000: .* --fresh"):
+        _plan(tmp_path, 1, 1, 20_000)
+
+
+def test_the_number_of_executors_can_change(tmp_path: Path):
+    children = _plan(tmp_path, 1, 1, 0)
+
+    more = _plan(tmp_path, 1, 3, 0)
+
+    assert (more[:2], len(more)) == (children, 4)
+    assert _plan(tmp_path, 1, 0, 0) == children[:1]
+
+
+def test_a_saved_port_that_is_in_use_is_replaced_unless_it_identifies_a_master(tmp_path: Path):
+    master, _ = _plan(tmp_path, 1, 1, 0)
+
+    with socket.create_server(parse_address(master.http, "http")):
+        moved, _ = _plan(tmp_path, 1, 1, 0)
+
+    assert moved.addr == master.addr
+    assert moved.http != master.http
+    with socket.create_server(parse_address(master.addr, "addr")), pytest.raises(FailedPrecondition, match="in use"):
+        _plan(tmp_path, 1, 1, 0)
+
+
+def test_fresh_deletes_only_the_files_of_the_cluster(tmp_path: Path):
+    _plan(tmp_path, 1, 2, 0)
+    _plan(tmp_path, 1, 1, 0)
+    for name in ("m0/raft/identity.json", "m0.log", "e1/executor.json", "mine/notes.log"):
+        write_file(tmp_path / name, b"")
+
+    dev._delete_cluster(tmp_path)
+
+    assert [path.name for path in tmp_path.iterdir()] == ["mine"]
 
 
 def test_each_process_gets_the_addresses_of_the_masters(tmp_path: Path):
@@ -149,3 +185,12 @@ def test_another_cluster_on_the_same_ports_is_not_mistaken_for_this_one(
     ended.clear()
     process.pid = 8
     assert cluster.wait_ready(SimpleNamespace(asked=False))
+
+
+def test_tasks_of_other_users_need_another_directory_than_the_default(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+
+    assert main(["dev", "--sandbox", "user"]) == 2
+    assert "add --temporary" in capsys.readouterr().err

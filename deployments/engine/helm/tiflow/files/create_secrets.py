@@ -53,7 +53,7 @@ def save(name: str, data: Data, *, exists: bool = False) -> Data:
 
 
 def tiflow(*argv: str) -> str:
-    return subprocess.check_output([sys.executable, "-m", "tiflow", *argv], text=True).strip()
+    return subprocess.check_output([sys.executable, "-P", "-m", "tiflow", *argv], text=True).strip()
 
 
 def new_ca() -> Data:
