@@ -227,6 +227,21 @@ def call_from_the_host(cluster: Cluster) -> None:
     cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
 
 
+def call_from_the_host_without_the_first_master(cluster: Cluster) -> None:
+    first = cluster.masters[0]
+    cluster.docker("kill", cluster.container(first))
+
+    def roles() -> list[str]:
+        status = json.loads(cluster.tiflow_on_host("raft", "status", "--json"))
+        return sorted(master["role"] for master in status["masters"])
+
+    until("`raft status` shows a leader", lambda: roles() == ["follower", "leader", "unreachable"])
+    environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": str(CONFIG_HOME)}
+    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.Client().executors()", env=environment)
+    cluster.docker("start", cluster.container(first))
+    until("the master is healthy", lambda: cluster.health(first) == "healthy")
+
+
 def read_results_outside_the_network(cluster: Cluster) -> None:
     """With only the CA, the token of a submitter, and the published ports of a follower."""
     cluster.tiflow("project", "set", "outside")
@@ -262,6 +277,8 @@ def _stop(cluster: Cluster) -> None:
     volumes = cluster.docker("volume", "ls", "--quiet", "--filter", "label=com.docker.compose.project=tiflow").split()
     if left := [*cluster.services(), *volumes, *CONFIG_HOME.glob("tiflow/tokens/*")]:
         raise Failed(f"still there after stop: {left}")
+    if contexts := json.loads(cluster.tiflow_on_host("config", "list", "--json")):
+        raise Failed(f"still there after stop: {contexts}")
 
 
 def reinstall_with_the_old_data(cluster: Cluster) -> None:
@@ -283,8 +300,15 @@ def reinstall_with_the_old_data(cluster: Cluster) -> None:
         raise Failed("the token of the removed installation still works")
 
 
+def _check_old_data_is_refused(cluster: Cluster, file: str) -> None:
+    message = cluster.rejection("deploy", file)
+    if f"sudo rm -rf {DATA}" not in message or cluster.services():
+        raise Failed(f"{file} was started, or the message does not name the remedy: {message}")
+
+
 def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
     _stop(cluster)
+    _check_old_data_is_refused(cluster, "1m1e.yaml")
     shutil.rmtree(DATA)
     cluster.deploy("1m1e.yaml", image=LOCAL_IMAGE)
     if jobs := json.loads(cluster.tiflow("job", "list", "--json")):
@@ -295,6 +319,8 @@ def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
         raise Failed(f"expected 3 executors, got {cluster.executors()}")
     cluster.submit("single", 12)
     cluster.finished("single", 12)
+    _stop(cluster)
+    _check_old_data_is_refused(cluster, "3m1e.yaml")
 
 
 def run_the_pods_of_the_chart(cluster: Cluster) -> None:
@@ -343,6 +369,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         keep_keys_private,
         keep_tasks_apart,
         call_from_the_host,
+        call_from_the_host_without_the_first_master,
         read_results_outside_the_network,
         kill_leader,
         pause_mysql,
