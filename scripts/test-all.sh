@@ -2,6 +2,7 @@
 # The third tier of tests: `make test-all`. Runs every part, continues after a failure, and lists the results at the end.
 # A part that cannot run on this machine fails. `make test-all ONLY=docker ARGS="--only chart"` runs one part with
 # arguments, and `make test-all ONLY=help` lists the parts.
+# shellcheck disable=SC2329  # the parts are called by name
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export CI=true
