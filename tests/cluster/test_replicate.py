@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.cluster.harness import Cluster
+from tests.cluster.harness import SLOWDOWN, Cluster
 from tests.mysql import require_server
 from tests.replicate import tables
 from tests.replicate.compare import differences
@@ -18,7 +18,7 @@ from tiflow import RetryPolicy
 ROWS = 10_000
 WITHIN_S = 30
 FAST = {
-    "keepalive-ttl": "3s",
+    "keepalive-ttl": f"{3 * SLOWDOWN}s",
     "keepalive-interval": "200ms",
     "raft": {"heartbeat": "50ms", "election-timeout-min": "200ms", "election-timeout-max": "400ms"},
 }
@@ -39,7 +39,9 @@ def test_the_target_equals_the_source_whichever_process_is_killed(new_cluster: C
         target.execute("ALTER TABLE shop.gate ADD CONSTRAINT closed CHECK (id = 0)")
 
         cluster = new_cluster(executors=2, slots=4, master_config=FAST)
-        with Load([source], ROWS, seed=1, rate=50, large_every_s=10, ddl_every_s=0.5) as load:
+        # The copy ends only if the job applies changes faster than they are written.
+        rate = 50 / SLOWDOWN
+        with Load([source], ROWS, seed=1, rate=rate, large_every_s=10 * SLOWDOWN, ddl_every_s=0.5 * SLOWDOWN) as load:
             job = Job(cluster, servers, retry=RetryPolicy(backoff_s=0.05))
             job.wait("the copy", lambda: job.running("chunks-"), WITHIN_S)
             for kind in "chunk-worker", *(kind for kind in KILLS if kind != "chunk-worker"):

@@ -128,7 +128,14 @@ def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web:
     }
     web.admin.tokens.revoke(revoked)
     web.admin.revoke_certificates("fired")
-    eventually(lambda: all(web.send(proof, "GET /api/v1/whoami")[0] == 401 for proof in proofs.values()))
+
+    def all_are_refused() -> bool:
+        for name, proof in proofs.items():
+            status, body = web.send(proof, "GET /api/v1/whoami")
+            assert status == 401, f"{name}: {body}"
+        return True
+
+    eventually(all_are_refused)
 
     for name, proof in proofs.items():
         assert {row for row, status in web.walk(proof).items() if status != 401} == web.matching(OPEN), name
