@@ -190,7 +190,10 @@ def test_a_host_that_floods_a_port_without_credentials_is_blocked(
                             connection.recv(1 << 16)
                         connection.settimeout(TIMEOUT_S)
                     if makes_calls:
-                        read_to_end(connection)
+                        # A slow master refuses one burst too slowly to see a flood. Then the next burst follows.
+                        connection.settimeout(2)
+                        with suppress(TimeoutError):
+                            read_to_end(connection)
         return False
 
     eventually(is_blocked)

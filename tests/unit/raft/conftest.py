@@ -19,6 +19,8 @@ from tiflow.raft.transport import SERVER_OPTIONS
 HEARTBEAT_MS, ELECTION_MS, FALLBACK_MS = 50, (5000, 6000), 6000
 #: for tests that wait for a new leader and do not keep the event loop busy
 SHORT_TIMEOUTS = {"election_timeout_ms": (1500, 2000), "leader_fallback_ms": 2000}
+#: for tests that keep the event loop busy and need no election after the first
+NO_TIMEOUTS = {"election_timeout_ms": (600_000, 700_000), "leader_fallback_ms": 700_000}
 
 
 class History:

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
+from tests.unit.raft.conftest import NO_TIMEOUTS, SHORT_TIMEOUTS, until
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -81,7 +81,9 @@ async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):
     await cluster.agree(1)
 
 
-async def test_proposals_are_rejected_when_too_many_are_pending(cluster):
+async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster):
+    cluster = make_cluster(**NO_TIMEOUTS)
+    await cluster.start()
     leader = await cluster.leader()
 
     results = await asyncio.gather(
@@ -484,7 +486,7 @@ async def test_settings_are_checked(make_cluster):
 
 
 async def test_a_failover_takes_less_than_an_election_timeout_when_the_stream_breaks(make_cluster):
-    cluster = make_cluster(election_timeout_ms=(600_000, 700_000))
+    cluster = make_cluster(**NO_TIMEOUTS)
     await cluster.start()
     leader = await cluster.leader()
     name = cluster.name_of(leader)
