@@ -23,7 +23,6 @@ OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "4"))
 NewCluster = Callable[..., Cluster]
 
 
-@pytest.mark.tier(1)
 def test_counts_are_exact_whichever_process_dies(new_cluster: NewCluster):
     """No recovery waits for a lease. `make bench NAME=framework` measures how long the recoveries take."""
     cluster = new_cluster(executors=3, slots=3, master_config={"keepalive-ttl": "600s"})

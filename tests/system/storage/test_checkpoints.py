@@ -11,6 +11,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 pytestmark = pytest.mark.mysql
 
 
+@pytest.mark.tier(1)
 def test_checkpoints_survive_the_leader_and_are_deleted_with_the_job(
     new_cluster: Callable[..., Cluster], mysql: Server
 ):

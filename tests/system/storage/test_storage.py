@@ -81,7 +81,6 @@ def lead(cluster: Cluster, client: tiflow.Client, name: str) -> None:
         client.transfer_leadership(name)
 
 
-@pytest.mark.tier(1)
 def test_history_and_checkpoints_survive_the_loss_of_each_disk(new_cluster):
     patches = dict.fromkeys(("m1", "m2", "m3"), SHORT_LOG)
     cluster = new_cluster(executors=1, master_config=ARCHIVE_AT_ONCE, patches=patches, tls=True)

@@ -37,6 +37,8 @@ from tiflow.raft.raft_pb2_grpc import RaftStub
 from tiflow.rpc import certificates
 from tiflow.rpc.tls import Tls, add_port
 
+pytestmark = pytest.mark.tier(2)
+
 WAIT_S = 20.0
 
 

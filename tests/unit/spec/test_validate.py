@@ -116,6 +116,7 @@ def jobs(draw: st.DrawFn) -> JobSpec:
     )
 
 
+@pytest.mark.tier(2)
 @settings(max_examples=50, deadline=None)
 @given(jobs())
 def test_any_valid_job_is_accepted_and_decoded_unchanged(job: JobSpec):
