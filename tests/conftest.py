@@ -11,15 +11,9 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from hypothesis import settings
 
 from tests.support.cluster import Cluster
 from tests.support.mysql import Server, new_server, require_server
-
-# CI always runs the same examples, so that only a change can make them fail; elsewhere they are random
-settings.register_profile("ci", derandomize=True, print_blob=True)
-if os.environ.get("CI") == "true":
-    settings.load_profile("ci")
 
 # PyMySQL reads all public CAs for each connection, which takes 20 ms or more; no test uses a public server
 os.environ["SSL_CERT_FILE"] = os.devnull
@@ -28,14 +22,11 @@ os.environ["SSL_CERT_FILE"] = os.devnull
 os.environ.pop("TIFLOW_CONTEXT", None)
 os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="tiflow-config-")
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
+# `tiflow dev` keeps its cluster there
+os.environ["XDG_DATA_HOME"] = os.path.join(os.environ["XDG_CONFIG_HOME"], "data")
 
 #: slow files, which start first when files run in parallel: quick files after them keep all processes busy
-SLOW = (
-    "tests/sim/",
-    "tests/unit/sched/test_machine.py",
-    "tests/api/",
-    "tests/system/",
-)
+SLOW = ("tests/system/", "tests/api/", "tests/unit/exec/", "tests/sim/", "tests/unit/sched/test_machine.py")
 
 
 def pytest_configure() -> None:

@@ -54,7 +54,8 @@ def test_pages_of_jobs_are_complete_with_any_filter(http: Http):
             ids = http.all(f"jobs?{query}&page_size={size}", "jobs", "id")
             assert "".join(id[1] for id in ids if id[0] == "p") == numbers
     first = http("GET", "jobs?state=Paused&page_size=1")
-    assert (first["total"], http.send("GET", f"jobs?page_token={first['next_page_token']}")[0]) == (3, 400)
+    assert first["total"] == len(http.all("jobs?state=Paused", "jobs", "id")) >= 3
+    assert http.send("GET", f"jobs?page_token={first['next_page_token']}")[0] == 400
 
 
 def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
@@ -73,6 +74,7 @@ def test_a_rare_failure_is_on_the_first_page_of_a_clone(http: Http):
     }
 
 
+@pytest.mark.tier(2)
 def test_many_failed_runs_of_a_schedule_hide_no_other_failure(http: Http):
     def failed() -> list[str]:
         return [
@@ -131,6 +133,30 @@ def test_the_routes_of_the_engine_have_its_fields(http: Http, cluster: Cluster):
     assert http("GET", "executors")["executors"][0].keys() >= {"id", "name", "address", "labels"}
     leaders = [master["address"] for master in http("GET", "masters")["masters"] if master["is_leader"]]
     assert leaders == [http("GET", "leader")["advertise_addr"]] == [cluster.addresses[cluster.wait_leader()]]
+
+
+@pytest.mark.parametrize(("target_tick", "content_type"), [(0, None), (3, "application/x-www-form-urlencoded")])
+def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick: int, content_type: str | None):
+    config = {"job-name": "trial", "worker-count": 1, "target-tick": target_tick, "inject-error-interval": 0}
+    config |= {
+        "etcd-watch-enable": True,
+        "etcd-endpoints": None,
+        "etcd-watch-prefix": "/a/",
+        "etcd-start-revision": 0,
+    }
+    body = {"type": "FakeJob", "config": b64encode(json.dumps(config).encode()).decode(), "selectors": []}
+    tenant = "tenant_id=&project_id=any"
+
+    id = http("POST", f"jobs?{tenant}", body, content_type=content_type)["id"]
+
+    eventually(lambda: http("GET", f"jobs/{id}?{tenant}")["state"] == "Finished", within_s=60)
+    query = f"{tenant}&type=FakeJob&state=Finished&page_size=10&page_token="
+    (without,) = http("GET", f"jobs?{query}")["jobs"]
+    (listed,) = http("GET", f"jobs?{query}&include_config=true")["jobs"]
+    assert without["config"] == ""
+    assert json.loads(b64decode(listed["config"]))["worker-count"] == 1
+    http("POST", f"jobs/{id}/cancel", {"id": id, "tenantId": "a", "projectId": "b"}, content_type=content_type)
+    http("DELETE", f"jobs/{id}?{tenant}")
 
 
 @pytest.mark.parametrize(

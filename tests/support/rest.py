@@ -24,11 +24,11 @@ class Http:
     def proof(self) -> dict[str, str]:
         return {"authorization": f"Bearer {self.token}"} if self.token else {}
 
-    def send(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
+    def send(self, method: str, path: str, body: Any = None, **headers: str | None) -> tuple[int, Any]:
         connection = HTTPSConnection(self.address, context=self._tls) if self._tls else HTTPConnection(self.address)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body)
         given = {"content_type": "application/json"} | self.proof | headers
-        named = {name.replace("_", "-"): text for name, text in given.items()}
+        named = {name.replace("_", "-"): text for name, text in given.items() if text is not None}
         try:
             connection.request(method, path if path.startswith("/") else PREFIX + path, data, named)
             response = connection.getresponse()
@@ -42,7 +42,7 @@ class Http:
         assert "sandbox" in response.headers["content-security-policy"]
         return response.status, answer
 
-    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Any:
+    def __call__(self, method: str, path: str, body: Any = None, **headers: str | None) -> Any:
         status, answer = self.send(method, path, body, **headers)
         assert status == 200, answer
         return answer

@@ -1,6 +1,8 @@
 """Tests the image, docker-compose clusters and the pods of the helm chart with real containers, and injects faults.
 
-    make deploy_test
+    make test-all ONLY=docker
+
+`.ci/run` runs only the first steps, which deploy three masters and one executor: `--only 3m1e`.
 
 The test stops everything that it has started. With `--where-possible`, it succeeds if this machine cannot run a
 docker engine, or is too slow to finish within `--within` seconds.
@@ -225,6 +227,21 @@ def call_from_the_host(cluster: Cluster) -> None:
     cluster.tiflow_on_host("--master-addrs", "localhost:12240", "token", "list")
 
 
+def call_from_the_host_without_the_first_master(cluster: Cluster) -> None:
+    first = cluster.masters[0]
+    cluster.docker("kill", cluster.container(first))
+
+    def roles() -> list[str]:
+        status = json.loads(cluster.tiflow_on_host("raft", "status", "--json"))
+        return sorted(master["role"] for master in status["masters"])
+
+    until("`raft status` shows a leader", lambda: roles() == ["follower", "leader", "unreachable"])
+    environment = {"PYTHONPATH": str(REPOSITORY), "XDG_CONFIG_HOME": str(CONFIG_HOME)}
+    cluster.engine.run(sys.executable, "-c", "import tiflow; tiflow.Client().executors()", env=environment)
+    cluster.docker("start", cluster.container(first))
+    until("the master is healthy", lambda: cluster.health(first) == "healthy")
+
+
 def read_results_outside_the_network(cluster: Cluster) -> None:
     """With only the CA, the token of a submitter, and the published ports of a follower."""
     cluster.tiflow("project", "set", "outside")
@@ -260,6 +277,8 @@ def _stop(cluster: Cluster) -> None:
     volumes = cluster.docker("volume", "ls", "--quiet", "--filter", "label=com.docker.compose.project=tiflow").split()
     if left := [*cluster.services(), *volumes, *CONFIG_HOME.glob("tiflow/tokens/*")]:
         raise Failed(f"still there after stop: {left}")
+    if contexts := json.loads(cluster.tiflow_on_host("config", "list", "--json")):
+        raise Failed(f"still there after stop: {contexts}")
 
 
 def reinstall_with_the_old_data(cluster: Cluster) -> None:
@@ -281,8 +300,15 @@ def reinstall_with_the_old_data(cluster: Cluster) -> None:
         raise Failed("the token of the removed installation still works")
 
 
+def _check_old_data_is_refused(cluster: Cluster, file: str) -> None:
+    message = cluster.rejection("deploy", file)
+    if f"sudo rm -rf {DATA}" not in message or cluster.services():
+        raise Failed(f"{file} was started, or the message does not name the remedy: {message}")
+
+
 def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
     _stop(cluster)
+    _check_old_data_is_refused(cluster, "1m1e.yaml")
     shutil.rmtree(DATA)
     cluster.deploy("1m1e.yaml", image=LOCAL_IMAGE)
     if jobs := json.loads(cluster.tiflow("job", "list", "--json")):
@@ -293,6 +319,8 @@ def reinstall_with_one_master_and_the_local_build(cluster: Cluster) -> None:
         raise Failed(f"expected 3 executors, got {cluster.executors()}")
     cluster.submit("single", 12)
     cluster.finished("single", 12)
+    _stop(cluster)
+    _check_old_data_is_refused(cluster, "3m1e.yaml")
 
 
 def run_the_pods_of_the_chart(cluster: Cluster) -> None:
@@ -333,16 +361,20 @@ def replace_the_pods_of_the_chart(cluster: Cluster) -> None:
     cluster.compose("exec", "-T", "-e", f"TIFLOW_TOKEN={token}", cluster.masters[0], "/tiflow", "job", "list")
 
 
+#: "compose" continues with the cluster that "3m1e" has deployed.
 STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
-    "compose": (
+    "3m1e": (
         deploy_cluster,
         refuse_strangers,
         keep_keys_private,
         keep_tasks_apart,
         call_from_the_host,
+        call_from_the_host_without_the_first_master,
         read_results_outside_the_network,
         kill_leader,
         pause_mysql,
+    ),
+    "compose": (
         scale_out,
         disconnect_executor,
         upgrade,
@@ -355,6 +387,14 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
     ),
     "chart": (run_the_pods_of_the_chart, keep_the_chart_closed, replace_the_pods_of_the_chart),
 }
+
+
+def steps_of(only: str | None) -> list[Callable[[Cluster], None]]:
+    if only is None:
+        return list(chain(*STEPS.values()))
+    if only == "compose":
+        return [*STEPS["3m1e"], *STEPS["compose"]]
+    return list(STEPS[only])
 
 
 def _remove_files() -> None:
@@ -379,14 +419,14 @@ def main(argv: Sequence[str]) -> int:
             docker = stack.enter_context(engine())
             mysql = base_images(docker)
             build(docker)
-            if options.only != "chart":
+            if options.only in (None, "compose"):
                 build(docker, "build-local", LOCAL_IMAGE)
             passed += 1
             docker.network("own")
             cluster = Cluster(docker, mysql)
             stack.callback(cluster.stop)
             stack.callback(signal.alarm, 0)  # do not interrupt the cleanup
-            for step in STEPS[options.only] if options.only else chain(*STEPS.values()):
+            for step in steps_of(options.only):
                 step(cluster)
                 passed += 1
                 log(f"ok: {step.__name__.replace('_', ' ')}")

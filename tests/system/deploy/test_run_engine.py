@@ -1,7 +1,7 @@
 """Tests of run-engine.sh: its docker commands and its error messages.
 
 The tests use a fake docker, which logs its calls. docker-compose is real as far as it only reads files; the commands
-that need an engine are fake. `make deploy_test` uses a real engine.
+that need an engine are fake. `make test-all ONLY=docker` uses a real engine.
 """
 
 import os
@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.system.deploy.tools import ENGINE, REPOSITORY, run, tool
+from tiflow.client.contexts import Context, read_config
+from tiflow.client.target import choose
+from tiflow.raft.identity import Identity, save_identity
 
 COMPOSE = ENGINE / "docker-compose"
 SCRIPT = str(ENGINE / "run-engine.sh")
@@ -23,6 +26,7 @@ version*) test ! -e "$FAKE/down" ;;
 "pull --quiet") echo "Error: no registry here" >&2; exit 1 ;;
 "ps --all") case $* in *tiflow.data*) cat "$FAKE/data" ;; *) cat "$FAKE/services" ;; esac ;;
 inspect*) cat "$FAKE/ports" ;;
+"run --rm") cat "$FAKE/identity.json" ;;
 "compose version") test -e "$FAKE/plugin" ;;
 compose*) shift; exec docker-compose "$@" ;;
 esac
@@ -143,6 +147,60 @@ def test_the_token_for_clients_is_saved_privately_and_removed_with_the_cluster(d
     assert sorted(path.name for path in tokens.iterdir()) == ["127.0.0.1:10240", "127.0.0.1:10240.ca.pem"]
 
 
+@pytest.fixture
+def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file of contexts, which the script and the client in this process share."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("TIFLOW_MASTER_ADDRS", raising=False)
+    (tmp_path / "config/tiflow").mkdir(parents=True)
+    return tmp_path / "config/tiflow/config.toml"
+
+
+def test_clients_use_all_masters_until_the_cluster_is_stopped(docker: FakeDocker, contexts: Path):
+    docker.run_engine("deploy", "3m1e.yaml")
+    _, output = docker.run_engine("deploy", "3m1e.yaml")
+
+    name, context = choose(Context())
+    assert context.master_addrs == ("127.0.0.1:10240", "127.0.0.1:11240", "127.0.0.1:12240")
+    assert Path(context.token_file).read_text() == "tf_secret\n"
+    assert Path(context.ca_path).read_text() == "CA\n"
+    assert f"Saved the context {name} in {contexts}" in output
+
+    _, output = docker.run_engine("stop", "3m1e.yaml")
+
+    assert f"Removed the context {name}" in output
+    assert choose(Context()) == ("", Context(("127.0.0.1:10240",)))
+
+
+def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, tmp_path: Path):
+    before = 'current-context = "prod"\n\n[contexts.prod]  # important\nmaster-addrs = ["ip0:10240"]\n'
+    later = '# added later\n[contexts.compose-tiflow-2]\nmaster-addrs = ["ip1:10240"]\n'
+    contexts.symlink_to(tmp_path / "dotfile")
+    contexts.write_text(before)
+
+    _, output = docker.run_engine("deploy", "1m1e.yaml")
+
+    assert "tiflow config use-context compose-tiflow" in output
+    assert read_config().current_context == "prod"
+    assert read_config().get("compose-tiflow").master_addrs == ("127.0.0.1:10240",)
+
+    contexts.write_text(contexts.read_text() + later)
+    docker.run_engine("stop", "1m1e.yaml")
+
+    assert contexts.read_text() == f"{before}\n{later}"
+    assert contexts.is_symlink()
+
+
+def test_a_file_of_contexts_that_a_new_table_would_break_is_not_changed(docker: FakeDocker, contexts: Path):
+    inline = 'contexts = {prod = {master-addrs = ["ip0:10240"]}}\n'
+    contexts.write_text(inline)
+
+    code, output = docker.run_engine("deploy", "1m1e.yaml")
+
+    assert (code, contexts.read_text()) == (0, inline)
+    assert "tiflow config set-context compose-tiflow --master-addrs 127.0.0.1:10240" in output
+
+
 def test_services_that_are_not_in_the_file_are_removed_and_listed(docker: FakeDocker):
     docker.set_state(services="server-master-0\nmysql\nprepare\nexecutor-0\nexecutor-1\ngrafana")
 
@@ -161,6 +219,17 @@ def test_a_change_of_the_number_of_masters_is_rejected(docker: FakeDocker, file:
 
     assert "deploy a file with the same masters" in output
     assert "rm -rf" not in output
+
+
+@pytest.mark.parametrize(("masters", "same", "other"), [(1, "1m3e.yaml", "3m1e.yaml"), (3, "3m3e.yaml", "1m1e.yaml")])
+def test_the_data_of_another_number_of_masters_is_rejected(docker: FakeDocker, masters: int, same: str, other: str):
+    members = tuple(f"server-master-{number}:10240" for number in range(masters))
+    save_identity(docker.directory, Identity(cluster_id="c", name=members[0], members=members))
+
+    output = docker.rejection("deploy", other, TIFLOW_DATA="/srv/tiflow")
+
+    assert f"`{SCRIPT} stop {other} && sudo rm -rf /srv/tiflow`" in output
+    assert docker.run_engine("deploy", same)[0] == 0
 
 
 def test_a_deployed_cluster_keeps_its_data_directory(docker: FakeDocker):

@@ -1,6 +1,6 @@
 """An outage of the metadata database does not affect scheduling, and afterwards no data is missing in the database.
 
-TIFLOW_OUTAGE_S: minimum duration of the outage in seconds (`make chaos-metadata`: 60).
+TIFLOW_OUTAGE_S: minimum duration of the outage in seconds (`make test-all ONLY=long-faults`: 60).
 """
 
 import os
@@ -110,6 +110,7 @@ def cluster_id(url: str) -> str:
     return id
 
 
+@pytest.mark.tier(1)
 def test_nothing_waits_for_the_database(new_cluster: Callable[..., Cluster], own_server: Server, tmp_path: Path):
     """The server is killed and restarted, and then paused and resumed."""
     own_server.start()

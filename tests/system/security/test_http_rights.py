@@ -23,6 +23,8 @@ from tiflow.security.principal import ROLES, UNVERIFIED, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tokens import new_token
 
+pytestmark = pytest.mark.tier(1)
+
 #: Each master writes the routes that it really serves. One of them has no row.
 PATCH = """
 import json, pathlib, starlette.routing, tiflow.master.main as main
@@ -128,7 +130,14 @@ def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web:
     }
     web.admin.tokens.revoke(revoked)
     web.admin.revoke_certificates("fired")
-    eventually(lambda: all(web.send(proof, "GET /api/v1/whoami")[0] == 401 for proof in proofs.values()))
+
+    def all_are_refused() -> bool:
+        for name, proof in proofs.items():
+            status, body = web.send(proof, "GET /api/v1/whoami")
+            assert status == 401, f"{name}: {body}"
+        return True
+
+    eventually(all_are_refused)
 
     for name, proof in proofs.items():
         assert {row for row, status in web.walk(proof).items() if status != 401} == web.matching(OPEN), name

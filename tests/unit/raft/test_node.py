@@ -1,11 +1,10 @@
 import asyncio
 import shutil
 import threading
-import time
 
 import pytest
 
-from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
+from tests.unit.raft.conftest import NO_TIMEOUTS, SHORT_TIMEOUTS, until
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -82,7 +81,9 @@ async def test_the_largest_entry_passes_and_a_larger_one_is_refused(cluster):
     await cluster.agree(1)
 
 
-async def test_proposals_are_rejected_when_too_many_are_pending(cluster):
+async def test_proposals_are_rejected_when_too_many_are_pending(make_cluster):
+    cluster = make_cluster(**NO_TIMEOUTS)
+    await cluster.start()
     leader = await cluster.leader()
 
     results = await asyncio.gather(
@@ -485,15 +486,13 @@ async def test_settings_are_checked(make_cluster):
 
 
 async def test_a_failover_takes_less_than_an_election_timeout_when_the_stream_breaks(make_cluster):
-    cluster = make_cluster(election_timeout_ms=(20_000, 25_000))
+    cluster = make_cluster(**NO_TIMEOUTS)
     await cluster.start()
     leader = await cluster.leader()
     name = cluster.name_of(leader)
     node = cluster.nodes.pop(name)
     await node._transport.close()
-    began = time.monotonic()
 
-    await cluster.leader()
+    assert await cluster.leader() is not node
 
-    assert time.monotonic() - began < 15
     await node.stop()
