@@ -210,9 +210,9 @@ def is_signed_by(pem: bytes, authorities_pem: bytes) -> bool:
 def is_key_of(key_pem: bytes, pem: bytes) -> bool:
     """Whether a private key belongs to a certificate. False if either is not valid PEM."""
     try:
-        return bool(
-            load_pem_private_key(key_pem, None).public_key() == x509.load_pem_x509_certificate(pem).public_key()
-        )
+        key = load_pem_private_key(key_pem, None)
+        certificate = x509.load_pem_x509_certificate(pem)
+        return bool(key.public_key() == certificate.public_key())
     except (ValueError, TypeError, UnsupportedAlgorithm):
         return False
 
