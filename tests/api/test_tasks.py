@@ -239,6 +239,7 @@ def test_each_worker_process_makes_its_object_once(connected: tiflow.Cluster):
         assert counts == list(range(11, 11 + len(counts)))
 
 
+@pytest.mark.tier(2)
 def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
     with joblib.parallel_config(backend="tiflow", priority=70), joblib.Parallel() as parallel:
         with pytest.raises(ZeroDivisionError):
@@ -247,6 +248,7 @@ def test_joblib_runs_its_calls_on_the_cluster(connected: tiflow.Cluster):
         assert os.getpid() not in parallel(joblib.delayed(os.getpid)() for _ in range(3))
 
 
+@pytest.mark.tier(2)
 def test_a_parallel_of_joblib_outlives_another_but_not_the_connection(connected: tiflow.Cluster):
     def begin(count: int) -> Iterator[None]:
         return joblib.Parallel(2, return_as="generator")(joblib.delayed(time.sleep)(0.3) for _ in range(count))

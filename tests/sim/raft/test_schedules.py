@@ -39,8 +39,8 @@ def _findings(pool, tasks):
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param([*range(50), *REGRESSIONS], id="first seeds"),
-        pytest.param(range(50, 250), id="more seeds", marks=pytest.mark.tier(2)),
+        pytest.param([*range(30), *REGRESSIONS], id="first seeds"),
+        pytest.param(range(30, 250), id="more seeds", marks=pytest.mark.tier(2)),
     ],
 )
 def test_no_schedule_violates_an_invariant(pool, seeds):
@@ -86,6 +86,7 @@ def test_an_edit_that_does_not_match_the_source_is_an_error():
         _edited(Core, Core.join, [Edit(Core, "join", "no such text", "")])
 
 
+@pytest.mark.tier(2)
 def test_a_seed_gives_the_same_schedule_in_every_process(popen):
     """Even with different hash seeds."""
     script = (

@@ -47,6 +47,7 @@ def test_a_planted_bug_is_found(name):
     task._replace(bug=None).run()
 
 
+@pytest.mark.tier(2)
 def test_a_seed_gives_the_same_schedule_in_every_process(popen):
     """Even with another hash seed, and after other schedules."""
     script = (

@@ -81,7 +81,6 @@ def test_a_job_is_paused_and_resumed_with_its_members_and_clients_cannot_cancel_
     assert job.wait(timeout_s=20).state == "Canceled"
 
 
-@pytest.mark.tier(1)
 def test_workers_that_end_with_their_job_master_are_no_failures(cluster: Cluster, tmp_path: Path):
     (tmp_path / "in").mkdir()
     job = cluster.client().run_job("cvs", {"source": f"{tmp_path}/in", "target": f"{tmp_path}/out"})

@@ -18,6 +18,8 @@ from tiflow.exec import journal, worker
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
 
+pytestmark = pytest.mark.tier(2)
+
 TTL_MS = int(1_500 * SLOWDOWN)  #: for tests that wait for the end of a lease
 TTL_S = TTL_MS / 1_000
 

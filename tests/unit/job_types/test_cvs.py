@@ -20,6 +20,8 @@ from tiflow.job_types.cvs import job as job_module
 from tiflow.job_types.cvs.ends import FsspecSource, LocalSource, LocalTarget
 from tiflow.job_types.cvs.tree import Entry, Unlisted, local_lister, shards, walk
 
+pytestmark = pytest.mark.tier(2)
+
 Tree = dict[bytes, Any]  #: name → contents, a Tree, or ("link", target)
 
 

@@ -21,7 +21,7 @@ from tiflow.raft.library import Fatal
 from tiflow.raft.snapshot import SnapshotDamaged
 
 #: the library does not close its files
-pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
+pytestmark = [pytest.mark.tier(2), pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")]
 
 # --- acknowledgements before the data is on disk
 

@@ -17,7 +17,7 @@ from tiflow.raft.codec import BadMessage, decode
 from tiflow.raft.library import Fatal, Limits
 
 #: the library does not close its files
-pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
+pytestmark = [pytest.mark.tier(2), pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")]
 
 # --- votes and leaders
 
