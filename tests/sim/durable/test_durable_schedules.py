@@ -39,6 +39,7 @@ def test_schedules_make_progress_and_violate_no_invariant():
     assert counts["finished"] >= 15, counts
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("fault", ["kill", "change_leader"])
 def test_a_job_finishes_after_a_fault_at_any_single_boundary(fault):
     """Each run is the same up to its fault."""

@@ -5,8 +5,6 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster import Cluster, eventually
 
 NewCluster = Callable[..., Cluster]
@@ -27,7 +25,6 @@ def assert_equal(source: Path, target: Path) -> None:
     assert filecmp.cmpfiles(source, target, files, shallow=False)[1:] == ([], [])
 
 
-@pytest.mark.tier(1)
 def test_a_directory_tree_is_copied_although_the_executor_of_a_writer_dies(new_cluster: NewCluster, tmp_path: Path):
     cluster = new_cluster(executors=0, slots=4, master_config={"keepalive-ttl": "3s", "keepalive-interval": "300ms"})
     for name, zone in (("e1", "a"), ("e2", "b"), ("e3", "b")):

@@ -42,6 +42,7 @@ def journal_bytes(directory):
     return total
 
 
+@pytest.mark.tier(2)
 @pytest.mark.parametrize("limit", [{"snapshot_bytes": TRIGGER_BYTES}, {"snapshot_entries": 256}])
 async def test_the_size_of_the_journal_is_limited_even_while_a_follower_is_down(make_cluster, monkeypatch, limit):
     monkeypatch.setattr(conftest, "History", Counter)
