@@ -120,6 +120,7 @@ LINES = (
     Line("cluster status", overview.ClusterHealth),
     Line("cluster finalize-upgrade", _keys(format=int)),
     Line("cluster require-auth", _keys(auth=str)),
+    Line("cluster close-joining", _keys(joining=str)),
     Line("cluster hold 20s", views.HoldInfo),
     Line("raft transfer", _keys(leader=str)),
     Line("config set-context other --master-addrs 127.0.0.1:1", ContextInfo),
