@@ -86,10 +86,10 @@ class Enrollment:
             await asyncio.sleep(pause_s)
             is_cut_off, was_connected = not (was_connected or is_connected()), is_connected()
             try:
+                if is_cut_off:
+                    await asyncio.to_thread(self._check_authority, masters())
                 if self._is_due() or (is_cut_off and self._has_token()):
                     await asyncio.to_thread(self._obtain, masters())
-                elif is_cut_off:
-                    await asyncio.to_thread(self._check_authority, masters())
                 pause_s = CHECK_S
             except (TiflowError, OSError) as error:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))

@@ -16,14 +16,15 @@ def check_same_peers(config: MasterConfig) -> None:
         return
     directory = quote(config.data_dir.rstrip("/"))
     peers = ",".join(config.raft.peers)
+    keys = " ".join(name for name in (OWN_TLS, "secret-keys") if Path(config.data_dir, name).exists())
     save = (
         f"tiflow raft backup {directory} single.backup && "
-        f"tar -C {directory} --ignore-failed-read -cf keys.tar {OWN_TLS} secret-keys && "
+        f"(umask 077 && tar -C {directory} -cf keys.tar {keys or '-T /dev/null'}) && "
         f"mv {directory} {directory}.old"
     )
     restore = (
         f"tiflow raft restore single.backup --data-dir {directory} --advertise-addr {config.advertise_addr} "
-        f"--peers {peers} && tar -C {directory} -xf keys.tar"
+        f"--peers {peers} && tar -C {directory} -xf keys.tar && rm keys.tar"
     )
     raise FailedPrecondition(
         f"data-dir = {config.data_dir}: belongs to a master that ran alone, and peers cannot be added to it. Stop "

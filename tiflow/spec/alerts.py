@@ -7,6 +7,7 @@ from tiflow.spec.health import diagnose, master_warnings
 from tiflow.spec.overview import Alert, ClusterOverview, Problem
 from tiflow.spec.upgrade import obstacles, pending_upgrade
 from tiflow.spec.views import HoldInfo, UpgradeInfo
+from tiflow.values import is_loopback
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
 #: by the state of a problem: the verb, and the commands for one and for all
@@ -66,6 +67,10 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.stale or overview.executors["alive"]:
         return
     join = f"tiflow executor --join {','.join(one.address for one in overview.masters)}"
+    if not all(is_loopback(one.address.rpartition(":")[0].strip("[]")) for one in overview.masters):
+        join += " --addr 0.0.0.0:10241 --advertise-addr ITS_IP:10241"
+    if overview.open_join is not None and not overview.open_join.closed:
+        join += " --open-join"
     is_drained = overview.executors["draining"] or overview.executors["drained"]
     text, command = (
         ("all executors are drained", "tiflow executor undrain NAME")

@@ -32,8 +32,10 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
     """Return why the cluster cannot schedule, with the remedy; "" if it can."""
     majority = majority_of(masters)
     reachable = [master for master in masters if master.reachable]
+    down = [master.name or master.address for master in masters if not master.reachable]
+    if unformed := _why_not_formed(reachable, down):
+        return unformed
     if len(reachable) < majority:
-        down = [master.name or master.address for master in masters if not master.reachable]
         return (
             f"no quorum: {len(reachable)} of {len(masters)} masters respond, {majority} are needed; "
             f"start {majority - len(reachable)} of {', '.join(down)}"
@@ -54,6 +56,23 @@ def diagnose(masters: Sequence["MasterInfo"]) -> str:
         return f"the disk of the leader {leader.name} is {shortage}; free space: it accepts no new work"
     differs = [f"{master.name}: {master.differs}" for master in reachable if master.differs]
     return "; ".join(differs)
+
+
+def _why_not_formed(reachable: Sequence["MasterInfo"], down: Sequence[str]) -> str:
+    forming = [master for master in reachable if master.role == "forming"]
+    if not forming:
+        return ""
+    for master in reachable:
+        if master.role == "leader" and not master.peers:
+            return (
+                f"master {master.name} runs alone, but is among the peers of {forming[0].name}; restart it with the "
+                "same peers, and follow its instructions"
+            )
+    if len(forming) < len(reachable):
+        return ""
+    if down:
+        return f"the cluster has not formed yet, which needs all of its masters once; start {', '.join(down)}"
+    return "the cluster is forming; if that lasts, check in the logs that all masters have the same peers"
 
 
 def alone_warning(addresses: Sequence[str]) -> str:

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from tests.support.cluster import eventually
 from tests.system.readme.hosts import CONFIG, EXECUTOR, EXECUTOR_OF_THREE, MASTER, PEERS, Host, master_of_three
 
 everywhere = pytest.mark.parametrize(
@@ -55,6 +56,20 @@ def test_three_masters_with_peers_are_one_cluster(hosts: list[Host]):
 
     masters[-1].process.kill()
     hosts[1].run("tiflow job run examples/command.toml --master-addrs ${ip1}:10240")
+
+
+def test_the_status_of_a_cluster_that_cannot_form_names_the_master_at_fault(hosts: list[Host]):
+    def trouble() -> str:
+        return hosts[1].run("tiflow raft status --master-addrs ${ip1}:10240", check=False).stderr
+
+    masters = [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in (0, 1)]
+    masters[1].wait_for("master_started")
+    eventually(lambda: hosts[1].expand("needs all of its masters once; start ${ip2}:10240") in trouble())
+
+    masters[0].stop()
+    own_ca = f"--ca-path {hosts[1].data}/master/tls/ca.pem --ca-key-path {hosts[1].data}/master/tls/ca-key.pem"
+    hosts[2].start(f"{master_of_three(2)} {own_ca}").wait_for("role=leader")
+    eventually(lambda: hosts[1].expand("master ${ip2}:10240 runs alone") in trouble())
 
 
 @in_namespaces

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
-from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.master.access.identity import DAYS
 from tiflow.raft.identity import read_identity
 from tiflow.rpc import api
@@ -33,7 +33,6 @@ FILE_NAME = "open-join.json"
 OPEN_JOIN_MS = ClusterLimits().open_join_ms
 CALL_S = 3.0
 RETRY_S = 0.5
-_COPY_REMEDY = f"copy {OWN_TLS}/ca.pem and {OWN_TLS}/ca-key.pem from the data directory of another master"
 
 log = structlog.get_logger()
 
@@ -72,8 +71,8 @@ def prepare(config: MasterConfig) -> Founding | None:
         _begin(config)
     elif len(config.raft.peers) > 1 and _lacks_authority(config):
         raise FailedPrecondition(
-            f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {_COPY_REMEDY}. If no master "
-            "has these files, create them once with `tiflow cert ca DIR`"
+            f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {_copy_remedy(config)}. If "
+            "no master has these files, create them once with `tiflow cert ca DIR`"
         )
     founding = _load(config)
     if founding is None or not founding.until_ms or founding.authority != _own_authority(config):
@@ -99,6 +98,11 @@ def _in_an_hour_ms() -> int:
 
 def save(config: MasterConfig, founding: Founding) -> None:
     write_file(Path(config.data_dir, FILE_NAME), msgspec.json.encode(founding))
+
+
+def _copy_remedy(config: MasterConfig) -> str:
+    target = Path(config.data_dir, OWN_TLS)
+    return f"create {target}, and copy {OWN_TLS}/ca.pem and {OWN_TLS}/ca-key.pem from another master into it"
 
 
 def _load(config: MasterConfig) -> Founding | None:
@@ -135,10 +139,13 @@ def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
             reason = f"{error}; start that master, which creates the CA of a new cluster"
             log.warning("join_waits", throttle="unavailable", reason=reason)
             time.sleep(RETRY_S)
+        except InvalidArgument as error:
+            log.warning("join_waits", throttle="other_peers", reason=str(error))
+            time.sleep(4 * RETRY_S)
         except TiflowError as error:
             reason = (
-                f"{error}. To join a cluster that is running, {_COPY_REMEDY}. To begin a new cluster, stop "
-                "all masters, delete their data directories, and start them again"
+                f"{error}. To join a cluster that is running, {_copy_remedy(config)}. To begin a new cluster, "
+                "stop all masters, delete their data directories, and start them again"
             )
             log.warning("join_waits", throttle="refused", reason=reason)
             time.sleep(4 * RETRY_S)

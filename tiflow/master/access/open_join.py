@@ -15,7 +15,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.config.master import MasterConfig
-from tiflow.errors import OutcomeUnknown, PermissionDenied, Unavailable
+from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.access import founding
 from tiflow.master.access.founding import Founding
 from tiflow.master.access.identity import Identity
@@ -123,7 +123,10 @@ class OpenJoinService:
     async def admit_master(self, request: api.AdmitMaster, caller: Caller) -> api.Admission:
         config, address = self._config, request.address
         if address not in config.raft.peers or address == config.advertise_addr:
-            raise PermissionDenied(f"{address[:128]} is not among the peers of the master {config.advertise_addr}")
+            raise InvalidArgument(
+                f"{address[:128]} is not among the peers of the master {config.advertise_addr}; restart that master "
+                "with the same peers as this one"
+            )
         if not await calls_from(parse_address(address, "peers")[0], caller.peer):
             raise PermissionDenied(f"the peer {address} must call from its own address, and not from {caller.peer}")
         async with self._admitting:
