@@ -179,7 +179,7 @@ remove_token() {
 save_context() {
     local others first=${1%%$'\n'*} list=${1//$'\n'/\", \"}
     others=$(other_contexts)
-    if grep -qE "^\s*contexts\s*=|^[^#=]*${CONTEXT}[]\"'. =]" <<<"$others"; then
+    if grep -qE "^\s*contexts\s*=|^[^#=]*(^|[.\"'[:space:]])${CONTEXT}[]\"'. =]" <<<"$others"; then
         echo "No context was saved, because this script cannot edit $CONTEXTS. To save one:"
         echo "  tiflow config set-context $CONTEXT --master-addrs ${1//$'\n'/,}"
         return 0
@@ -213,8 +213,9 @@ other_contexts() {
     [ -e "$CONTEXTS" ] || return 0
     LC_ALL=C awk -v name="$CONTEXT" '
         NR == 1 { sub(/^\357\273\277/, "") } # a byte order mark is valid only at the start of a file
-        /^[ \t]*\[/ { ours = index($0, "[contexts." name "]") }
-        $0 ~ "^[ \t]*current-context *= *." name "[\"\047]" { next }
+        /^[ \t]*\[/ { ours = index($1, "[contexts." name "]") == 1 }
+        $0 ~ "^[ \t]*current-context[ \t]*=[ \t]*." name "[\"\047]" { next }
+        /^[ \t]*current-context[ \t]*=[ \t]*""/ { next }
         !ours || /^[ \t]*#/
     ' "$CONTEXTS"
 }

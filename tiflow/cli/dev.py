@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -374,9 +375,13 @@ def _directory(data_dir: str | None, temporary: bool, stack: ExitStack) -> Path:
 
 def _delete_cluster(directory: Path) -> None:
     """Delete only the files of the cluster, because the directory may also contain files of the user."""
-    for child in _saved_children(directory):
-        remove_tree(str(directory / child.name))
-        (directory / f"{child.name}.log").unlink(missing_ok=True)
+    for path in directory.iterdir():
+        if not re.fullmatch(r"[me]\d+(\.log)?|metadata\.db.*", path.name):
+            continue
+        if path.is_dir() and not path.is_symlink():
+            remove_tree(str(path))
+        else:
+            path.unlink()
     (directory / PLAN).unlink(missing_ok=True)
 
 
@@ -446,7 +451,10 @@ def _saved_children(directory: Path) -> list[Child]:
     plan = directory / PLAN
     if not plan.exists():
         return []
-    return [Child(*one) for one in json.loads(plan.read_text(encoding="utf-8"))]
+    try:
+        return [Child(*one) for one in json.loads(plan.read_text(encoding="utf-8"))]
+    except (ValueError, TypeError) as error:
+        raise FailedPrecondition(f"{plan}: is damaged ({error}); {_START_EMPTY}") from None
 
 
 def _new_children(masters: int, executors: int, port_base: int | None) -> list[Child]:

@@ -13,7 +13,7 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.certificates import hosts_of, is_signed_by, public_key_of
+from tiflow.rpc.certificates import hosts_of, is_key_of, is_signed_by, public_key_of
 from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.tls import Tls, covers, trust_on_first_use
 from tiflow.security import tokens
@@ -61,7 +61,7 @@ class Enrollment:
                 self._adopt_host()
                 self._tls.check_process(EXECUTOR, self._host)
             except _NeedsToken as error:
-                self._ask_for_token(str(error), "missing")
+                self._ask_for_token(str(error))
                 has_asked = True
                 time.sleep(CHECK_S)
             except (Unavailable, OutcomeUnknown) as error:
@@ -73,7 +73,7 @@ class Enrollment:
                     reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
                     log.warning("join_waits", throttle="join", reason=reason)
                 elif has_asked:
-                    self._ask_for_token(str(error), "refused")
+                    self._ask_for_token(str(error))
                 else:
                     raise
                 time.sleep(CHECK_S)
@@ -95,10 +95,10 @@ class Enrollment:
                 log.warning("certificate_not_renewed", throttle="join", reason=str(error))
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
 
-    def _ask_for_token(self, reason: str, kind: str) -> None:
+    def _ask_for_token(self, reason: str) -> None:
         log.warning(
             "token_needed",
-            throttle=("token", kind),
+            throttle=("token", reason),
             reason=f"{reason}; run this command on the machine of a master, and save its output on this machine",
             command=f"tiflow executor token --name {self._name()}",
             save_as=str(self._token_file.absolute()),
@@ -196,7 +196,8 @@ class Enrollment:
         request = api.IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
         with channel:
             authorities, certificate = channel.call(request)
-        if not is_signed_by(certificate, authorities):
+        is_own = is_key_of(Path(self._tls.key_path).read_bytes(), certificate)
+        if not (is_own and is_signed_by(certificate, authorities)):
             raise Unavailable(f"{channel.preferred} has not answered with a valid certificate")
         write_file(self._ca, authorities, mode=0o644)
         write_file(Path(self._tls.cert_path), certificate, mode=0o644)

@@ -173,7 +173,8 @@ def test_clients_use_all_masters_until_the_cluster_is_stopped(docker: FakeDocker
 
 
 def test_the_contexts_of_the_user_are_kept(docker: FakeDocker, contexts: Path, tmp_path: Path):
-    before = 'current-context = "prod"\n\n[contexts.prod]  # important\nmaster-addrs = ["ip0:10240"]\n'
+    before = 'current-context = "prod"\n\n[contexts.prod]  # like [contexts.compose-tiflow]\n'
+    before += 'master-addrs = ["ip0:10240"]\n'
     later = '# added later\n[contexts.compose-tiflow-2]\nmaster-addrs = ["ip1:10240"]\n'
     contexts.symlink_to(tmp_path / "dotfile")
     contexts.write_text(before)

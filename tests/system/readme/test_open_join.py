@@ -63,6 +63,11 @@ def test_joining_closes_for_good_and_an_executor_then_waits_for_a_token(hosts: l
     assert reason in why_closed(hosts[0])
     join_with_the_printed_command(hosts[1].start(EXECUTOR), hosts)
 
+    hosts[0].servers[-1].stop()
+    shutil.rmtree(hosts[0].data / "master/raft")  # it keeps the CA
+    start_master(hosts[0])
+    assert "is closed" in hosts[2].start(EXECUTOR.replace("ip1", "ip2")).wait_for("token_needed")
+
 
 def test_joining_closes_after_an_hour_and_a_clock_that_is_set_back_does_not_reopen_it(hosts: list[Host]):
     clocks = WrongClocks(hosts[0].directory, "master")

@@ -125,6 +125,9 @@ def test_fresh_deletes_only_the_files_of_the_cluster(tmp_path: Path):
     _plan(tmp_path, 1, 1, 0)
     for name in ("m0/raft/identity.json", "m0.log", "e1/executor.json", "mine/notes.log"):
         write_file(tmp_path / name, b"")
+    (tmp_path / dev.PLAN).write_text("")
+    with pytest.raises(FailedPrecondition, match="--fresh"):
+        _plan(tmp_path, 1, 1, 0)
 
     dev._delete_cluster(tmp_path)
 

@@ -44,10 +44,11 @@ class Founding(Struct, frozen=True):
     until_ms: int = 0  #: wall clock at which joining closes, by the founder; 0: this master still waits for the CA
     authority: bytes = b""  #: the certificate of that CA as PEM; empty if the settings name the CA
     admitted: dict[str, bytes] = {}  #: on the founder: the SHA-256 of each admitted peer's secret, by its address
+    has_closed: bool = False  #: keeps joining closed even if this master later loses its log
 
     def is_open(self, now_ms: int) -> bool:
         # The lower bound ends an hour that began while the clock was far ahead, and allows for small corrections.
-        return self.until_ms - 2 * OPEN_JOIN_MS < now_ms < self.until_ms
+        return not self.has_closed and self.until_ms - 2 * OPEN_JOIN_MS < now_ms < self.until_ms
 
 
 def founder_of(config: MasterConfig) -> str:
@@ -58,8 +59,8 @@ def prepare(config: MasterConfig) -> Founding | None:
     """Create the CA of a new cluster, or wait until this master has it.
 
     Returns:
-        None if this master must not open joining: the setting is off or was off at the first start, or the CA is a
-        copy.
+        None if this master must not open joining: the setting is off or was off at the first start, joining was
+        closed, or the CA is a copy.
 
     Raises:
         FailedPrecondition: A file is damaged, or a master with data has no CA.
@@ -75,7 +76,9 @@ def prepare(config: MasterConfig) -> Founding | None:
             "no master has these files, create them once with `tiflow cert ca DIR`"
         )
     founding = _load(config)
-    if founding is None or not founding.until_ms or founding.authority != _own_authority(config):
+    if founding is None or founding.has_closed or not founding.until_ms:
+        return None
+    if founding.authority != _own_authority(config):
         return None
     return founding
 
@@ -129,6 +132,8 @@ def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
     founder = founder_of(config)
     while _lacks_authority(config):
         try:
+            if Path(config.data_dir, OWN_TLS, "ca.pem").exists():  # `_install` writes the key first
+                raise FailedPrecondition(f"data-dir = {config.data_dir}: has {OWN_TLS}/ca.pem, but not its key")
             if founder == config.advertise_addr:
                 _check_no_peer_runs(config)
                 _install(config, secret, api.Admission(*new_authority(DAYS), _in_an_hour_ms()))

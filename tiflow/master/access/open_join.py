@@ -58,7 +58,7 @@ class OpenJoinService:
 
     def is_open(self) -> bool:
         """Whether this master lets callers without a token ask to join."""
-        if self._founding is None:
+        if self._founding is None or self._founding.has_closed:
             return False
         info = self.info()
         if info is None:  # the first leader has not decided yet, and will answer the request when it has
@@ -101,7 +101,7 @@ class OpenJoinService:
         is_first_member = not member.term_floor  # the replacement of a lost master is new, but its cluster is not
         if member.origin or state.restored_from:
             await self._close("the cluster was restored")
-        elif self._founding is None:
+        elif self._founding is None or self._founding.has_closed:
             await self._close(f"master {self._config.name} has become the leader, and does not allow it")
         elif window is None and is_first_member and state.format >= OpenJoining.since:
             await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
@@ -149,6 +149,12 @@ class OpenJoinService:
         except OSError as error:
             raise Unavailable(f"data-dir = {self._config.data_dir}: cannot be written ({error.strerror})") from None
 
+    async def _remember_closing(self) -> None:
+        async with self._admitting:
+            if self._founding is not None and not self._founding.has_closed:
+                with suppress(Unavailable):  # the replicated state has it, too
+                    await self._remember(replace(self._founding, has_closed=True))
+
     async def run(self) -> None:
         """Log each change, and record the end of the hour, so that a clock that is set back cannot reopen joining.
         Runs until it is canceled."""
@@ -159,6 +165,8 @@ class OpenJoinService:
                 if info.closed and self._raft.is_leader:
                     with suppress(Unavailable, OutcomeUnknown):  # the next leader does it
                         await self._close(info.closed)
+                if info.closed:
+                    await self._remember_closing()
                 _log_changes(logged, info)
                 logged = info
             await asyncio.sleep(CHECK_S)
