@@ -25,7 +25,7 @@ def main(readme: str, version: str) -> None:
     assert shell("tiflow --version").strip() == version
     for name, content in re.findall(r"Save this as `(.+?)`:\n\n```\w+\n(.*?)```", readme, re.DOTALL):
         Path(name).write_text(content)
-    section = readme.partition("## Run a cluster")[2].partition("\n## ")[0]
+    section = readme.partition("## Run a local cluster")[2].partition("\n## ")[0]
     commands = re.findall(r"^tiflow (?!dev).*", section, re.MULTILINE)
     Path("tasks.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
     total = str(sum(x * x for x in range(100)))
