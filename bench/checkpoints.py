@@ -8,8 +8,8 @@ from uuid import uuid4
 from tests.support.cluster import Cluster
 from tests.support.mysql import new_server
 from tiflow.rpc import api
-from tiflow.rpc.local import LocalKey
-from tiflow.rpc.tls import open_aio_channel
+from tiflow.security.local_key import LocalKey
+from tiflow.security.tls import open_aio_channel
 
 #: size of a value, number of puts, of concurrent callers, and of keys
 LOADS = (

@@ -10,8 +10,11 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.sched_lives import lives
-from tiflow.sched.admission import admit
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
     ExpireExecutor,
@@ -23,10 +26,7 @@ from tiflow.sched.commands import (
     TaskEvents,
     encode_entry,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Executor, Job
-from tiflow.sched.plan import plan
-from tiflow.sched.plan_budget import Looks
+from tiflow.sched.state.model import Executor, Job
 from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 TASKS = 1_000_000

@@ -11,8 +11,10 @@ from typing import Any
 
 from rich.table import Table
 
-from tiflow.sched.admission import admit
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
     PlaceTasks,
@@ -22,9 +24,7 @@ from tiflow.sched.commands import (
     TaskEvents,
     encode_entry,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Placement
-from tiflow.sched.plan import plan
+from tiflow.sched.state.model import Placement
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 EXECUTORS, SLOTS = 100, 8

@@ -20,14 +20,13 @@ from typing import Any, TypeVar
 
 import click
 
+from tiflow.base.values import format_address, is_wildcard, parse_address, parse_duration_ms
 from tiflow.client.client import Client
-from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown, TiflowError, Unavailable, escape
 from tiflow.job_types.fake.judge import Miscounted, behind
 from tiflow.job_types.fake.source import Source, SourceServer
 from tiflow.spec.model import TYPE_LABEL
 from tiflow.spec.views import JobInfo
-from tiflow.terminal import escape
-from tiflow.values import format_address, is_wildcard, parse_address, parse_duration_ms
 
 READY_S = 600.0  #: how long to wait for the cluster when the program starts
 POLL_S = 0.2

@@ -23,9 +23,25 @@ The three families answer the question whether the request took effect:
 Any other exception is a bug and ends the process.
 """
 
+import re
 from typing import ClassVar
 
-from tiflow.terminal import escape
+#: control characters, line separators, characters that reverse the direction of text, and surrogates
+_UNSAFE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
+
+
+def escape(text: str, keep: str = "") -> str:
+    """Escape all characters that a terminal would interpret, except those in `keep`.
+
+    The escapes are those of JSON, so a line of JSON has the same value afterwards.
+    """
+
+    def replace(match: re.Match[str]) -> str:
+        char = match[0]
+        return char if char in keep else _SHORT.get(char) or f"\\u{ord(char):04x}"
+
+    return _UNSAFE.sub(replace, text)
 
 
 class TiflowError(Exception):

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from msgspec import Raw, Struct, msgpack
 
+from tiflow.base.systems import require_full_package
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.member import JobMaster, Member, WorkerView
 from tiflow.framework.port import (
@@ -48,7 +49,6 @@ from tiflow.framework.port import (
 from tiflow.framework.runtime import Outcome, run_member
 from tiflow.framework.simulated_loop import JumpingLoop
 from tiflow.spec.model import MEMBER_RETRY, Framework, GroupSpec, RetryPolicy
-from tiflow.systems import require_full_package
 
 try:
     import structlog

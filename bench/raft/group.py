@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.principals import named
-from tiflow.eventloop import GRPC_EXPERIMENTS
-from tiflow.rpc import certificates
+from tiflow.daemon.eventloop import GRPC_EXPERIMENTS
+from tiflow.security import certificates
 
 NAMES = ("m1", "m2", "m3")
 NEVER = 10**9

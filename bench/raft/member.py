@@ -23,7 +23,7 @@ from tiflow import (
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.transport import SERVER_OPTIONS
-from tiflow.rpc.tls import Tls, add_port
+from tiflow.security.tls import Tls, add_port
 
 KEYS = 10_000
 KEY_BYTES, VALUE_BYTES = 8, 92  # a record has 100 bytes

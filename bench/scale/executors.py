@@ -9,7 +9,7 @@ closed, without a goodbye, like machines that fail.
 
 # ruff: noqa: E402  gRPC reads its settings when it is imported
 
-from tiflow import eventloop
+from tiflow.daemon import eventloop
 
 eventloop.prepare_grpc()
 
@@ -26,15 +26,15 @@ from typing import Any
 import grpc.aio
 
 from tiflow import __version__
-from tiflow.connections import raise_file_limit
-from tiflow.exec import session as real
-from tiflow.exec.pace import Pace
-from tiflow.ids import new_uid
+from tiflow.base.ids import new_uid
+from tiflow.daemon.connections import raise_file_limit
+from tiflow.exec.net import session as real
+from tiflow.exec.net.pace import Pace
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.local import LocalKey
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import open_aio_channel
-from tiflow.sched.tasks import runs
+from tiflow.sched.apply.tasks import runs
+from tiflow.security.local_key import LocalKey
+from tiflow.security.tls import open_aio_channel
 
 OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
@@ -47,7 +47,7 @@ RNG = random.Random()
 
 
 class SimulatedExecutor:
-    """Follows the timing of `tiflow.exec.session`."""
+    """Follows the timing of `tiflow.exec.net.session`."""
 
     def __init__(self, name: str, slots: int, masters: list[str]) -> None:
         self.has_lease = asyncio.Event()

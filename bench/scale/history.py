@@ -15,16 +15,16 @@ from typing import Any
 from msgspec import msgpack
 from msgspec.structs import asdict, astuple
 
-from tiflow.master.metadata import record_of
+from tiflow.master.archive.rows import record_of
 from tiflow.meta.archive_file import FILE_NAME, ArchiveFile, Page
 from tiflow.meta.job_records import JobRecord
 from tiflow.raft import backup
-from tiflow.sched import commands
-from tiflow.sched.admission import admit
-from tiflow.sched.draft import ArchiveChange
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import MASTERS, Submission
-from tiflow.sched.prune import ENDED_KEPT_MAX, archive_of
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.prune import ENDED_KEPT_MAX, archive_of
+from tiflow.sched.state import commands
+from tiflow.sched.state.draft import ArchiveChange
+from tiflow.sched.state.model import MASTERS, Submission
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 FIRST_UID = 1 << 20  #: all uids from here on have the same length in msgpack

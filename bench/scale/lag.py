@@ -11,7 +11,7 @@ INTERVAL_S = 0.01
 
 def install(path: str) -> None:
     """Record while the file exists."""
-    from tiflow import eventloop
+    from tiflow.daemon import eventloop
 
     async def record(file: Path) -> None:
         while True:

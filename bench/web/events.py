@@ -15,8 +15,8 @@ from tests.support.cluster import Cluster
 from tests.support.event_stream import Subscriber
 from tests.support.rest import WAITS, Http
 from tests.unit.sched import support
-from tiflow.master.task_list import get_grid
-from tiflow.sched.model import CHUNK_TASKS, Ended
+from tiflow.master.api.task_list import get_grid
+from tiflow.sched.state.model import CHUNK_TASKS, Ended
 
 Rows = list[tuple[str, float, float]]
 JOBS, SUBSCRIBERS, REQUESTS_PER_S, ROUNDS, ROUND_S = 150, 200, 50, 3, 3

@@ -34,11 +34,12 @@ from tests.support import forked, imports
 from tests.support.leftovers import remove_cgroup
 from tests.support.network import Network
 from tests.support.ports import free_port, free_ports
-from tiflow.exec.trees import remove_tree
-from tiflow.rpc import api, certificates
-from tiflow.rpc.local import LocalKey
-from tiflow.rpc.tls import Tls, open_channel
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.rpc import api
+from tiflow.security import certificates
+from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
+from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.views import ExecutorInfo, MasterInfo
 
 REPOSITORY = Path(__file__).resolve().parents[2]

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from tiflow.eventloop import GRPC_EXPERIMENTS
+from tiflow.daemon.eventloop import GRPC_EXPERIMENTS
 
 # in the real processes, too, these variables are set before gRPC is imported
 _QUIET = "import os; os.environ.setdefault('GRPC_VERBOSITY', 'NONE')"
@@ -16,15 +16,16 @@ import grpc.aio, msgspec, prometheus_client, pysyncobj, re2, sqlalchemy.dialects
 import sqlite3, starlette.applications, structlog, tomllib, uvicorn.protocols.http.h11_impl, uvloop
 """
 MASTER = f"""{_QUIET}; {_POLLING}
-import tiflow.log, tiflow.cli.main, tiflow.cli.master, tiflow.master.main, cryptography.x509, pymysql
+import tiflow.daemon.log, tiflow.cli.main, tiflow.cli.master, tiflow.master.main, cryptography.x509, pymysql
 QUICK_EXIT = True  # to free all modules takes as long as the start; masters with a patch still do it
 """
 #: an executor without its command line
 AGENT = f"""{_POLLING}
-import sys, tiflow.log, tiflow.exec.main
+import sys, tiflow.daemon.log, tiflow.exec.main
 assert "grpc" not in sys.modules
-import importlib.metadata, tiflow.exec.masters, tiflow.exec.members, tiflow.exec.runner, tiflow.exec.server
-import tiflow.exec.session, tiflow.exec.worker, tiflow.framework.types, tiflow.rpc.channels
+import importlib.metadata, tiflow.rpc.masters, tiflow.exec.run.members, tiflow.exec.run.runner
+import tiflow.exec.net.server
+import tiflow.exec.net.session, tiflow.exec.worker.main, tiflow.framework.types, tiflow.rpc.to_peers
 import tiflow.spec.python.versions
 """
 EXECUTOR = f"""{_QUIET}; {AGENT}
@@ -39,7 +40,5 @@ import tiflow.cli.main, tiflow.cli.cluster, tiflow.cli.job, tiflow.client.client
 def of_command(args: Sequence[str]) -> str:
     """Return the code for `tiflow ARGS`. Commands that read the data of masters need most of their modules."""
     return (
-        f"{CLIENT}import tiflow.master.storage.backup_file"
-        if {"backup", "restore", "metadata"} & {*args[:2]}
-        else CLIENT
+        f"{CLIENT}import tiflow.master.archive.backup" if {"backup", "restore", "metadata"} & {*args[:2]} else CLIENT
     )

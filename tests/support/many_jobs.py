@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from tiflow.sched import prune
-from tiflow.sched.draft import Draft
-from tiflow.sched.model import CHUNK_TASKS, Ended, ResultRow
-from tiflow.sched.state import State
+from tiflow.sched.apply import prune
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import CHUNK_TASKS, Ended, ResultRow
 
 COPIES = 49_950  #: of each original; the state has room for 100 more jobs
 ROWS = 25 * CHUNK_TASKS

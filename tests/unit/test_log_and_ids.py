@@ -9,11 +9,12 @@ from random import Random
 import pytest
 import structlog
 
-from tiflow import ids, log
+from tiflow.base import ids
+from tiflow.daemon import log
+from tiflow.daemon.log.limits import Throttle
+from tiflow.daemon.log.queued import QueuedStream
+from tiflow.daemon.log.sinks import RotatingFile
 from tiflow.errors import FailedPrecondition
-from tiflow.log.limits import Throttle
-from tiflow.log.queued import QueuedStream
-from tiflow.log.sinks import RotatingFile
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.parts import in_parts
+from tiflow.base.parts import in_parts
 
 
 @given(st.lists(st.integers(0, 12)), st.integers(1, 20), st.none() | st.integers(1, 4))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow import shared_store
+from tiflow.base import shared_store
 from tiflow.errors import InvalidArgument
 
 

@@ -2,9 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.errors import InvalidArgument
-from tiflow.spec.parse import parse_labels
-from tiflow.values import (
+from tiflow.base.values import (
     format_address,
     is_loopback,
     parse_address,
@@ -12,6 +10,8 @@ from tiflow.values import (
     parse_duration_ms,
     show_duration,
 )
+from tiflow.errors import InvalidArgument
+from tiflow.spec.parse import parse_labels
 
 
 @pytest.mark.parametrize(

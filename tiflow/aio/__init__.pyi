@@ -17,7 +17,7 @@ from tiflow.client.options import (
     TaskOptions,
 )
 from tiflow.client.results import Result
-from tiflow.rpc.channel import TIMEOUT_S
+from tiflow.rpc.to_masters import TIMEOUT_S
 from tiflow.security.audit import AuditCheck
 from tiflow.security.principal import Principal
 from tiflow.security.tokens import TokenInfo

@@ -8,7 +8,7 @@ from weakref import WeakMethod, WeakSet
 
 import grpc
 
-from tiflow.rpc.tls import open_channel
+from tiflow.security.tls import open_channel
 
 
 class Canceled(BaseException):

@@ -41,7 +41,7 @@ def audit(
     """
     if ctx.invoked_subcommand is not None:
         return
-    from tiflow.values import parse_duration_ms
+    from tiflow.base.values import parse_duration_ms
 
     since_s = parse_duration_ms(since, "--since", 1, SINCE_MS_MAX) / 1_000
     lines = connect().audit.read(since_s=since_s, by=by, project=project, refused=refused, limit=limit)

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import AUTH_REQUIRED, write_file
-from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup
-    from tiflow.sched.state import State
+    from tiflow.sched.state.commit import State
 
 
 @command(local=True)
@@ -33,14 +33,14 @@ def backup(data_dir: Path, file: Path) -> None:
     Example: tiflow raft backup data/master m0.backup
     """
     only_on_linux()
-    from tiflow.master.storage import backup_file
+    from tiflow.master.archive import backup as backup_file
 
     save(backup_file.parts_of_member(data_dir / "raft"), file)
 
 
 def save(parts: Iterable[bytes], file: Path) -> None:
     """Write a backup, and show what it contains."""
-    from tiflow.master.storage import backup_file
+    from tiflow.master.archive import backup as backup_file
 
     with _disk_errors(file):
         backup_file.save(parts, file)
@@ -63,7 +63,7 @@ def verify(source: str) -> None:
     Example: tiflow cluster backup verify s3://bucket/tiflow
     """
     only_on_linux()
-    from tiflow.master.storage import backup_file
+    from tiflow.master.archive import backup as backup_file
 
     with _local_file(source) as file, TemporaryDirectory(prefix="tiflow-verify-") as scratch, _disk_errors(scratch):
         restored, archived = backup_file.verify(file, Path(scratch))
@@ -74,7 +74,7 @@ def verify(source: str) -> None:
 @contextmanager
 def _local_file(source: str) -> Iterator[Path]:
     """Return a backup as a file on this machine. `source`: its path or URL, or those of scheduled backups."""
-    from tiflow.master.storage.scheduled_backups import Destination
+    from tiflow.master.archive.scheduled_backups import Destination
 
     with TemporaryDirectory(prefix="tiflow-backup-") as scratch:
         try:
@@ -142,7 +142,7 @@ def restore(
     """
     only_on_linux()
     from tiflow.config.master import load_master
-    from tiflow.master.storage import backup_file
+    from tiflow.master.archive import backup as backup_file
 
     # checks the arguments
     config = load_master(None, addr=advertise_addr, peers=peers, name=name, insecure=True)

@@ -3,7 +3,7 @@
 import unicodedata
 from collections.abc import Iterator
 
-from tiflow.terminal import escape
+from tiflow.errors import escape
 
 _INVISIBLE = ("Cf", "Cn")  #: terminals disagree on the width of format characters and of unassigned ones
 

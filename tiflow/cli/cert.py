@@ -39,7 +39,7 @@ def ca(directory: Path, days: int) -> None:
     \b
     Example: tiflow cert ca certs
     """
-    from tiflow.rpc import certificates
+    from tiflow.security import certificates
 
     _show({"ca_path": str(certificates.create_authority(directory, days))})
 
@@ -87,7 +87,7 @@ def issue(
       tiflow cert issue certs m0 --kind master --host 10.0.0.10 --host m0.example.org
       tiflow cert issue certs ops --role operator
     """
-    from tiflow.rpc import certificates
+    from tiflow.security import certificates
     from tiflow.security.principal import USER, Principal, check_role
 
     if kind == USER and (hosts or not role):

@@ -156,8 +156,8 @@ def hold(duration: str, new_masters: tuple[str, ...]) -> int:
     \b
     Example: tiflow cluster hold 10m --new-masters ip0:10240,ip1:10240,ip2:10240
     """
+    from tiflow.base.values import parse_duration_ms
     from tiflow.rpc.api import HOLD_MS_MAX, HOLD_MS_MIN
-    from tiflow.values import parse_duration_ms
 
     duration_ms = parse_duration_ms(duration, "DURATION")
     if not HOLD_MS_MIN <= duration_ms <= HOLD_MS_MAX:

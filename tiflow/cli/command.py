@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
+from tiflow.base.startup import importing
+from tiflow.base.systems import require_linux
 from tiflow.cli.options import CONNECTION, FOLLOW, LONG_FORMAT, OUTPUT, STALE, WATCH, given
-from tiflow.startup import importing
-from tiflow.systems import require_linux
 
 #: commands of other tools, and ours for the same purpose
 _HABITS = {

@@ -8,6 +8,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.values import is_loopback, parse_addresses
 from tiflow.cli.command import Group
 from tiflow.cli.names import CONTEXT, PROJECT
 from tiflow.cli.options import given
@@ -18,7 +19,6 @@ from tiflow.client.target import choose
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.security.tokens import CHARS_MAX, checked, parse, read_token
 from tiflow.spec.rules import check_id
-from tiflow.values import is_loopback, parse_addresses
 
 
 class ContextInfo(Struct, frozen=True):

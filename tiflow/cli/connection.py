@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.startup import importing
 from tiflow.cli.options import given
 from tiflow.cli.outage import explain_outages
 from tiflow.cli.output import echo
-from tiflow.startup import importing
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client
@@ -51,7 +51,7 @@ def outlast_outages(timeout_s: float | None = None) -> None:
 def _new_client(timeout_s: float | None) -> "Client":
     with importing():
         from tiflow.client.client import Client
-        from tiflow.rpc.channel import TIMEOUT_S
+        from tiflow.rpc.to_masters import TIMEOUT_S
         from tiflow.security.tokens import read_token
 
     options = given()

@@ -21,6 +21,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.values import DEFAULT_ADDRESS
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.ui import open_browser, write_login_page
@@ -29,10 +30,9 @@ from tiflow.client.target import dev_addresses_path
 from tiflow.config.executor import SANDBOX_LEVELS
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
-from tiflow.exec.trees import remove_tree
+from tiflow.exec.linux.trees import remove_tree
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
-from tiflow.values import DEFAULT_ADDRESS
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo

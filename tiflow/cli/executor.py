@@ -2,11 +2,11 @@
 
 import click
 
+from tiflow.base.startup import importing
 from tiflow.cli.command import Group, only_on_linux
 from tiflow.cli.connection import connect
 from tiflow.cli.executor_drain import drain, undrain
 from tiflow.cli.executor_status import get, list_, log_, tasks
-from tiflow.startup import importing
 
 
 @click.group(cls=Group, invoke_without_command=True)
@@ -57,7 +57,7 @@ def executor(ctx: click.Context, /, config: str | None, **overrides: object) -> 
     settings = load_executor(config, **overrides)
     # not earlier: the guardian must be forked before gRPC is loaded
     with importing():
-        from tiflow import log  # noqa: F401  first
+        from tiflow.daemon import log  # noqa: F401  first
         from tiflow.exec.main import run
 
     return run(settings, config or "")

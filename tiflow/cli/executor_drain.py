@@ -48,9 +48,9 @@ def drain(names: Sequence[str], labels: tuple[str, ...], deadline: str | None, w
       tiflow executor drain e7 --deadline 0s
       tiflow executor drain --label zone=eu --dry-run
     """
+    from tiflow.base.values import parse_duration_ms
     from tiflow.spec.executors import by_name, find
     from tiflow.spec.model import TIMEOUT_MS_MAX
-    from tiflow.values import parse_duration_ms
 
     deadline_s = None
     if deadline is not None:

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.terminal import known_size, size
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import EXECUTOR
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.cli.several import for_each, for_each_titled
-from tiflow.terminal import known_size, size
 
 if TYPE_CHECKING:
     from tiflow.spec.attempts import PlacedTask
@@ -27,8 +27,8 @@ label_option = click.option(
 
 
 def parse_label_option(labels: Iterable[str]) -> dict[str, str]:
+    from tiflow.base.values import split_commas
     from tiflow.spec.parse import parse_labels
-    from tiflow.values import split_commas
 
     pairs = list(labels)
     if not all(split_commas(one) for one in pairs):  # an unset variable in a script must not select all executors
@@ -178,7 +178,7 @@ def _conditions(info: "ExecutorInfo") -> dict[str, str]:
 
 
 def _fields(info: "ExecutorInfo") -> list[tuple[str, object]]:
-    from tiflow.values import show_offset
+    from tiflow.base.values import show_offset
 
     is_up, offset_ms = info.state != "gone", info.clock_offset_ms
     resources = [

@@ -59,8 +59,8 @@ def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -
     """
     from pathlib import Path
 
+    from tiflow.base.toml import read_toml
     from tiflow.spec.job_file import parse_job
-    from tiflow.toml import read_toml
 
     tree = read_toml(file, "job file")
     for setting in (sets := tuple(sets)):

@@ -6,7 +6,7 @@ import sys
 import click
 
 from tiflow.cli.output import is_live
-from tiflow.terminal import escape
+from tiflow.errors import escape
 
 #: by level: symbol, the same in ASCII, color
 _MARKS = {

@@ -2,9 +2,9 @@
 
 import click
 
+from tiflow.base.startup import importing
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import print_data, print_table
-from tiflow.startup import importing
 
 
 @command(local=True)
@@ -81,8 +81,8 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
         if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
             print_table(("TIMING", "MS", "MEANING"), rows)
         return 0
-    from tiflow import log  # noqa: F401  first
-    from tiflow.eventloop import prepare_grpc
+    from tiflow.daemon import log  # noqa: F401  first
+    from tiflow.daemon.eventloop import prepare_grpc
 
     prepare_grpc()
     with importing():

@@ -74,8 +74,8 @@ def status(config: str | None, url: str | None) -> int:
     """
     only_on_linux()
     from tiflow.meta import schema
-    from tiflow.meta.store import read_projection
     from tiflow.meta.tables import shown
+    from tiflow.meta.writer import read_projection
 
     with _engine(config, url) as engine:
         version, newest = schema.current(engine), schema.known()[-1]

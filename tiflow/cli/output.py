@@ -12,10 +12,10 @@ from typing import Any, TextIO
 
 import click
 
+from tiflow.base.terminal import span as span
 from tiflow.cli.cells import cut
 from tiflow.cli.options import given
-from tiflow.terminal import escape
-from tiflow.terminal import span as span
+from tiflow.errors import escape
 
 BROKEN_PIPE = 141  #: exit code, as after SIGPIPE
 

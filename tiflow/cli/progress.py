@@ -4,9 +4,9 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tiflow.base.terminal import size
 from tiflow.cli.options import given
 from tiflow.client.progress_bar import ProgressBar
-from tiflow.terminal import size
 
 
 @contextmanager

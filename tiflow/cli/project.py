@@ -4,12 +4,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.terminal import known_size
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
 from tiflow.cli.names import PROJECT
 from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.several import Deleted, for_each
-from tiflow.terminal import known_size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import ProjectInfo
@@ -59,7 +59,7 @@ def set_(
     \b
     Example: tiflow project set research --slots 40 --tasks 1000000 --jobs 100 --weight 3
     """
-    from tiflow.values import parse_bytes
+    from tiflow.base.values import parse_bytes
 
     size_bytes = None if data_max is None else parse_bytes(data_max, "--data-max", minimum=0)
     info = connect().projects.set(name, slots=slots, tasks=tasks, jobs=jobs, weight=weight, data_max=size_bytes)

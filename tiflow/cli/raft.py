@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.terminal import known_size, size
 from tiflow.cli.backup import backup, restore
 from tiflow.cli.command import Group
 from tiflow.cli.connection import connect
@@ -12,7 +13,6 @@ from tiflow.cli.names import MASTER
 from tiflow.cli.output import echo, note, print_data, print_table, span
 from tiflow.cli.raft_log import log
 from tiflow.spec.health import diagnose, disk_shortage, leader_of, majority_of, master_warnings, role_of
-from tiflow.terminal import known_size, size
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo

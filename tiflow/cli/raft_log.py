@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields, print_table
-from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.raft.inspect import LogRecord, Summary
@@ -74,7 +74,7 @@ def _commands(entry: bytes) -> dict[str, int]:
     """Count the commands in an entry by name."""
     import msgspec
 
-    from tiflow.sched.commands import decode_entry
+    from tiflow.sched.state.commands import decode_entry
 
     if not entry:
         return {}

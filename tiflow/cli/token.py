@@ -65,8 +65,8 @@ def create(name: str, role: str, projects: tuple[str, ...], ttl: str | None) -> 
 
 
 def ttl_seconds(text: str) -> float:
+    from tiflow.base.values import parse_duration_ms
     from tiflow.rpc.api import TTL_MS_MAX
-    from tiflow.values import parse_duration_ms
 
     return parse_duration_ms(text, "--ttl", 1_000, TTL_MS_MAX) / 1_000
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from tiflow.client.options import check_type
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.audit import AuditCheck, AuditLine, check_chain, decode_line
 
 

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from tiflow import terminal
+from tiflow.base import terminal
 from tiflow.client.leases import Lease, Leases
 from tiflow.client.progress_bar import ProgressBar
 from tiflow.errors import (
@@ -24,8 +24,8 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.holder_routes import HolderRoutes
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import PART_BYTES, Kept, Part, ResultFile, Route
 from tiflow.spec.model import DEFAULT_PROJECT, Blob
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.views import Checkpoint
 
 PAGE = 1_000

@@ -11,7 +11,10 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from msgspec.structs import replace
 
-from tiflow import ids
+from tiflow.base import ids
+from tiflow.base.clock import SystemClock
+from tiflow.base.startup import Deferred
+from tiflow.base.values import parse_addresses
 from tiflow.client.audit import Audit
 from tiflow.client.contexts import Context
 from tiflow.client.handle import JobHandle
@@ -35,14 +38,13 @@ from tiflow.client.schedules import Schedules
 from tiflow.client.secrets import Secrets
 from tiflow.client.target import choose, is_in_task
 from tiflow.client.tokens import Tokens
-from tiflow.clock import SystemClock
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, OutcomeUnknown
 from tiflow.rpc import api
-from tiflow.rpc.channel import TIMEOUT_S, MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
-from tiflow.rpc.tls import Tls
+from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
 from tiflow.security.principal import UNVERIFIED
+from tiflow.security.tls import Tls
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.env_option import parse_variables
 from tiflow.spec.items import items_count, items_encode
@@ -50,8 +52,6 @@ from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec, Python, Wo
 from tiflow.spec.parse import master_work
 from tiflow.spec.paths import absolute
 from tiflow.spec.views import Deployment, JobInfo
-from tiflow.startup import Deferred
-from tiflow.values import parse_addresses
 
 if TYPE_CHECKING:
     from tiflow.client import handles, shipping, submission

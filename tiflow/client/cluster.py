@@ -6,12 +6,13 @@ from contextlib import closing, suppress
 
 from msgspec.structs import asdict, replace
 
+from tiflow.base.values import split_commas
 from tiflow.client.options import check_type
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.race import race
 from tiflow.rpc.status import is_unknown_method
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.spec.alerts import alerts_of
 from tiflow.spec.attempts import PlacedTask
@@ -22,7 +23,6 @@ from tiflow.spec.health import diagnose, leader_of
 from tiflow.spec.overview import ClusterOverview, Dashboard
 from tiflow.spec.upgrade import check_ready, pending_upgrade
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, HoldInfo, MasterInfo, MoveInfo
-from tiflow.values import split_commas
 
 OVERVIEW_S_MAX = 2.5  #: a master waits 1 s for others that hang
 TASKS_PER_PAGE = 1_000

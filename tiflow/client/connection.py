@@ -13,6 +13,8 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
+from tiflow.base.systems import after_fork
+from tiflow.base.values import parse_address
 from tiflow.client import notebook
 from tiflow.client.client import Client
 from tiflow.client.contexts import Context, read_config
@@ -30,8 +32,6 @@ from tiflow.client.unread import Unread
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.rpc.own_task import own_task
 from tiflow.spec.python import running
-from tiflow.systems import after_fork
-from tiflow.values import parse_address
 
 T = TypeVar("T")
 

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.values import parse_addresses, show
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.tokens import checked
-from tiflow.values import parse_addresses, show
 
 NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 PATHS = ("ca_path", "cert_path", "key_path", "token_file")
@@ -119,7 +119,7 @@ def check_context(name: str, context: Context, prefix: str) -> Context:
 def _read_tree() -> dict[str, Any]:
     if not os.path.exists(path := str(config_path())):
         return {}
-    from tiflow.toml import read_toml
+    from tiflow.base.toml import read_toml
 
     return read_toml(path, "the file of contexts")
 
@@ -142,7 +142,7 @@ def _checked(tree: dict[str, Any]) -> Config:
 
 
 def _convert(tree: dict[str, Any], kind: type[Struct], prefix: str) -> Any:
-    from tiflow.toml import check_keys, type_error
+    from tiflow.base.toml import check_keys, type_error
 
     try:
         check_keys(tree, kind, str(config_path()), prefix)

@@ -4,12 +4,12 @@ import socket
 from collections.abc import Sequence
 from urllib.parse import quote, urlencode
 
+from tiflow.base.values import format_address, is_loopback, is_wildcard, parse_address
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.rpc.callers import AUTHORIZATION
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.server import AUTHORIZATION
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.overview import Dashboard
 from tiflow.spec.views import MasterInfo
-from tiflow.values import format_address, is_loopback, is_wildcard, parse_address
 
 CONNECT_S = 1.0
 

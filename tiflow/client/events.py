@@ -9,9 +9,9 @@ import grpc
 
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.race import race
 from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.events import ClusterEvent, EventBatch
 from tiflow.spec.views import MasterInfo
 

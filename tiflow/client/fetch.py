@@ -15,16 +15,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from tiflow import shared_store
-from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable
+from tiflow.base import shared_store
+from tiflow.base.startup import Deferred
+from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
+from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.rpc.executors import DamagedResult, ExecutorChannels
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import KeptResult
 from tiflow.spec.views import Ended, ExecutorInfo
-from tiflow.startup import Deferred
-from tiflow.terminal import escape
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

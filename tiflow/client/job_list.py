@@ -5,7 +5,7 @@ from typing import Self
 
 from tiflow.errors import InvalidArgument
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.views import JobInfo, JobPage
 

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec import json
 from msgspec.structs import asdict, replace
 
-from tiflow import ids
+from tiflow.base import ids
+from tiflow.base.startup import Deferred
 from tiflow.client.checkpoints import Checkpoints
 from tiflow.client.cluster import ClusterMethods
 from tiflow.client.fetch import Fetcher
@@ -46,7 +47,6 @@ from tiflow.spec.views import (
     MemberReply,
     TaskInfo,
 )
-from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
     from tiflow.client import shipping

@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from tiflow.base.systems import after_fork
 from tiflow.errors import TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import BLOBS_PER_REQUEST
-from tiflow.systems import after_fork
 
 RENEWALS = 6  #: per duration of a lease; a new leader must hear of it within one
 END_S_MAX = 1.0  #: for the request that ends leases; else they expire

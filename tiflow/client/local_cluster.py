@@ -8,9 +8,9 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tiflow.base.systems import require_full_package, require_linux
 from tiflow.client.target import CREDENTIAL_VARIABLES
 from tiflow.errors import FailedPrecondition
-from tiflow.systems import require_full_package, require_linux
 
 SLOTS_MIN, SLOTS_MAX = 4, 256
 _NAME_ONE = "name a cluster with TIFLOW_MASTER_ADDRS or a context"

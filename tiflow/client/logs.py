@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from tiflow.base.startup import Deferred
 from tiflow.errors import NotFound, Unavailable
-from tiflow.rpc.executor_reads import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
-from tiflow.rpc.executor_routes import Canceled
+from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_executors import Canceled
 from tiflow.spec.views import TaskInfo
-from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
     from tiflow.client.jobs import JobMethods

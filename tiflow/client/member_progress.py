@@ -7,9 +7,9 @@ from contextlib import nullcontext
 
 from tiflow.client.progress import LINE_EVERY_S, counts
 from tiflow.client.progress_bar import ProgressBar
+from tiflow.errors import escape
 from tiflow.spec.job_status import JobStatus
 from tiflow.spec.views import JobInfo
-from tiflow.terminal import escape
 
 LINE_EVERY_S_MAX = 60.0  #: the pause between lines grows to this, because the job may run for months
 FORGET_S = 60.0  #: a message that was gone for this long is new again; a retry hides one only briefly

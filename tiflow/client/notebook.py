@@ -13,9 +13,8 @@ from html import escape
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tiflow import terminal
 from tiflow.client.tally import ROWS_MAX, Row, Tally
-from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.errors import OutcomeUnknown, Unavailable, escape
 from tiflow.spec.failures import describe
 from tiflow.spec.views import JobInfo
 
@@ -132,7 +131,7 @@ def _cells(tag: str, cells: Iterable[str]) -> str:
 
 
 def _line(text: str) -> str:
-    return terminal.escape(text[:TEXT_MAX]) + "…" * (len(text) > TEXT_MAX)
+    return escape(text[:TEXT_MAX]) + "…" * (len(text) > TEXT_MAX)
 
 
 _live: list["_Display"] = []  #: oldest first

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from msgspec.structs import replace
 
+from tiflow.base.systems import after_fork
 from tiflow.client import notebook
 from tiflow.client.blobs import Blobs
 from tiflow.client.handles import Attachments, Packer
@@ -25,14 +26,13 @@ from tiflow.client.shipping import ship
 from tiflow.client.submission import check_imported, current_directory, import_path, usable_slots
 from tiflow.client.uploads import Upload
 from tiflow.errors import InvalidArgument, TaskFailed
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import CLIENT_TTL_MS_MAX, Call, GroupSpec
 from tiflow.spec.paths import absolute
 from tiflow.spec.python import calls, versions
 from tiflow.spec.validate import check_group
-from tiflow.systems import after_fork
 
 __all__ = ["BrokenPool", "PoolExecutor", "PoolOptions", "TaskFailed"]
 

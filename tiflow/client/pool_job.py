@@ -17,6 +17,8 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
+from tiflow.base.clock import SystemClock
+from tiflow.base.ids import submission_token
 from tiflow.client import notebook
 from tiflow.client.fetch import WAIT_S_MAX, Fetcher, Kept
 from tiflow.client.handles import Attachments, Handle, Packed, Packer, of_outcome
@@ -27,7 +29,6 @@ from tiflow.client.pool_output import ShownOutput, name_of
 from tiflow.client.tally import Tally
 from tiflow.client.unread import Unread
 from tiflow.client.uploads import Upload
-from tiflow.clock import SystemClock
 from tiflow.errors import (
     InvalidArgument,
     NotFound,
@@ -38,11 +39,10 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.ids import submission_token
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import ResultFile
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import (

@@ -14,13 +14,12 @@ from itertools import accumulate, groupby
 from typing import Any
 
 from tiflow.client.progress_bar import hidden
-from tiflow.errors import TiflowError
+from tiflow.errors import TiflowError, escape
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.spec.model import POOL_GROUPS_MAX
 from tiflow.spec.packages import BUILDING
 from tiflow.spec.python import calls, initializer
-from tiflow.terminal import escape
 
 EXECUTORS_MAX = 64  #: executors whose output is printed; that of others is only in the logs
 PREPARATIONS_MAX = 10  #: lines about what executors prepare

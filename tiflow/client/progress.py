@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from tiflow.client.progress_bar import ProgressBar
-from tiflow.terminal import escape
+from tiflow.errors import escape
 
 if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo

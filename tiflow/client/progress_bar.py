@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Self
 
-from tiflow.terminal import escape
+from tiflow.errors import escape
 
 WIDTH, REDRAW_S = 20, 0.2
 

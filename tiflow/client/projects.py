@@ -1,11 +1,11 @@
 """Management of projects: `client.projects`."""
 
+from tiflow.base.values import parse_bytes
 from tiflow.client.options import check_type
 from tiflow.errors import NotFound
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.views import ProjectInfo
-from tiflow.values import parse_bytes
 
 
 class Projects:

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from tiflow import ids
+from tiflow.base import ids
+from tiflow.base.clock import Clock
+from tiflow.base.startup import Deferred
 from tiflow.client.options import FollowUp, check_type, in_project, with_follow_ups
-from tiflow.clock import Clock
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.model import JobSpec
 from tiflow.spec.views import ScheduleInfo
-from tiflow.startup import Deferred
 
 if TYPE_CHECKING:
     from tiflow.client import shipping

@@ -3,7 +3,7 @@
 from tiflow.client.options import check_type
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.secrets import checked_value
 from tiflow.spec.views import SecretInfo
 

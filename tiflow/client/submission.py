@@ -19,7 +19,7 @@ from tiflow.client.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.framework.types import check_config
 from tiflow.rpc.api import ListExecutors
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec import placeholders
 from tiflow.spec.failures import describe
 from tiflow.spec.follow_ups import all_groups

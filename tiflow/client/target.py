@@ -15,11 +15,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from tiflow.base.values import DEFAULT_ADDRESS, parse_addresses
 from tiflow.client.contexts import Context, config_path, read_config
 from tiflow.errors import InvalidArgument
 from tiflow.security.files import config_dir
 from tiflow.security.tokens import TOKEN_VARIABLES
-from tiflow.values import DEFAULT_ADDRESS, parse_addresses
 
 _PATH_VARIABLES = {"ca_path": "TIFLOW_CA_PATH", "cert_path": "TIFLOW_CERT_PATH", "key_path": "TIFLOW_KEY_PATH"}
 CREDENTIAL_VARIABLES = (*TOKEN_VARIABLES, *_PATH_VARIABLES.values())

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from concurrent.futures import Future as StandardFuture
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
+from tiflow.base.values import parse_duration_ms
 from tiflow.client.future_list import FutureList
 from tiflow.client.options import check_name
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, Limits, PlacementPolicy, RetryPolicy
 from tiflow.spec.python import running
-from tiflow.values import parse_duration_ms
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from tiflow.client.options import check_type
 from tiflow.errors import InvalidArgument, NotFound
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import JOIN
 from tiflow.security.tokens import ID, TokenInfo, new_token, parse
 

@@ -3,8 +3,8 @@
 import threading
 from collections import Counter
 
+from tiflow.errors import escape
 from tiflow.spec.failures import describe
-from tiflow.terminal import escape
 
 KINDS_MAX = 10  #: that are reported
 

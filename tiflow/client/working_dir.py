@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator
 from itertools import chain
 from pathlib import Path
 
-from tiflow import terminal
+from tiflow.base import terminal
 from tiflow.client.credentials import has_credentials
 from tiflow.client.ignore_rules import Rule, is_ignored, parse
 from tiflow.client.packing import Source, file_source

@@ -7,6 +7,19 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.shared_store import check_url
+from tiflow.base.toml import Where
+from tiflow.base.values import (
+    is_loopback,
+    normal_address,
+    parse_address,
+    parse_bytes,
+    parse_duration_ms,
+    parse_pairs,
+    show,
+    show_bytes,
+    split_commas,
+)
 from tiflow.config.executor_groups import SLOTS_MAX
 from tiflow.config.packages import PackagesConfig, check_packages
 from tiflow.config.security import (
@@ -25,23 +38,10 @@ from tiflow.config.settings import (
     load_settings,
 )
 from tiflow.errors import InvalidArgument
-from tiflow.shared_store import check_url
 from tiflow.spec.model import TYPE_CHARS_MAX
 from tiflow.spec.parse import check_label, parse_labels, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
-from tiflow.toml import Where
-from tiflow.values import (
-    is_loopback,
-    normal_address,
-    parse_address,
-    parse_bytes,
-    parse_duration_ms,
-    parse_pairs,
-    show,
-    show_bytes,
-    split_commas,
-)
 
 #: environment variables that tasks inherit from the executor: names or glob patterns
 PASS_ENV = (

@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.toml import Where, check_keys, type_error
+from tiflow.base.values import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 from tiflow.spec.parse import check_label, parse_resources
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
 from tiflow.spec.validate import check_resources
-from tiflow.toml import Where, check_keys, type_error
-from tiflow.values import show
 
 GROUPS_MAX = 100  #: each group adds series to the metrics
 SLOTS_MAX = 4_096  #: of one executor

@@ -6,6 +6,15 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.shared_store import check_is_url, check_url
+from tiflow.base.toml import Where
+from tiflow.base.values import (
+    normal_address,
+    parse_address,
+    parse_bytes,
+    parse_duration_ms,
+    show,
+)
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.security import (
     AuditConfig,
@@ -23,16 +32,7 @@ from tiflow.config.settings import (
 )
 from tiflow.config.timings import check_timings
 from tiflow.errors import InvalidArgument
-from tiflow.shared_store import check_is_url, check_url
 from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
-from tiflow.toml import Where
-from tiflow.values import (
-    normal_address,
-    parse_address,
-    parse_bytes,
-    parse_duration_ms,
-    show,
-)
 
 DISK_RESERVE_BYTES_MAX = 1 << 40
 RETENTION_MS_MAX = 3_650 * 86_400_000

@@ -4,10 +4,10 @@ import re
 
 from msgspec import Struct
 
+from tiflow.base.toml import Where
+from tiflow.base.values import parse_bytes, parse_duration_ms, show
 from tiflow.config.settings import YEAR_MS
 from tiflow.errors import InvalidArgument
-from tiflow.toml import Where
-from tiflow.values import parse_bytes, parse_duration_ms, show
 
 _INDEX_URL = r"file:///\S*|https?://([^\s/?#@]+@)?([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?(/[^\s@,]*)?"
 

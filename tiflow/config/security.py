@@ -6,11 +6,11 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from tiflow.base.toml import Where
+from tiflow.base.values import is_loopback, parse_address, parse_duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
 from tiflow.spec.rules import check_id
-from tiflow.toml import Where
-from tiflow.values import is_loopback, parse_address, parse_duration_ms
 
 OWN_TLS = "tls"  #: in a data directory: the keys and certificates that a process has created or received
 _CERT_TTL_MS = 1_000, 366 * 86_400_000

@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.toml import Where, check_keys, read_toml, type_error
-from tiflow.values import (
+from tiflow.base.toml import Where, check_keys, read_toml, type_error
+from tiflow.base.values import (
     format_address,
     is_wildcard,
     parse_address,
     show,
     split_commas,
 )
+from tiflow.errors import FailedPrecondition, InvalidArgument
 
 YEAR_MS = 366 * 86_400_000
 LOG_LEVELS = ("debug", "info", "warning", "error")

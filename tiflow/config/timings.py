@@ -2,15 +2,15 @@
 
 from typing import TYPE_CHECKING
 
+from tiflow.base.toml import Where
+from tiflow.base.values import parse_duration_ms, show_duration
 from tiflow.errors import InvalidArgument
-from tiflow.toml import Where
-from tiflow.values import parse_duration_ms, show_duration
 
 if TYPE_CHECKING:
     from tiflow.config.master import MasterConfig, RaftSettings
 
 VOTE_RETRY_MS = 300
-TTL_PER_STRETCH = 4  #: see `tiflow.master.leases`; part of the session protocol
+TTL_PER_STRETCH = 4  #: see `tiflow.master.leader.leases`; part of the session protocol
 
 
 def timings(config: "MasterConfig") -> list[tuple[str, int, str]]:

@@ -20,32 +20,34 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from tiflow import __version__, eventloop
-from tiflow import log as logging_setup
+from tiflow import __version__
+from tiflow.base.ids import new_uid
+from tiflow.base.values import parse_address
 from tiflow.config.executor import ExecutorConfig, check_executor
 from tiflow.config.settings import prepare_data_dir
+from tiflow.daemon import eventloop
+from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import capacity, cgroups, confinement, procs, task_user
-from tiflow.exec.agent import Agent
-from tiflow.exec.attempt_limits import Bounds, threads_max
-from tiflow.exec.boxes import Boxes
-from tiflow.exec.disk import DiskMonitor
-from tiflow.exec.guardian_client import GuardianClient
-from tiflow.exec.location import location
-from tiflow.ids import new_uid
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.boxes import confinement
+from tiflow.exec.boxes.attempt_limits import Bounds, threads_max
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.data.disk import DiskMonitor
+from tiflow.exec.data.location import location
+from tiflow.exec.linux import capacity, cgroups, procs, task_user
 from tiflow.security.principal import EXECUTOR
 from tiflow.spec.diagnosis import NO_MEMORY_CONTROLLER
 from tiflow.spec.model import BLOCKED_MAX
-from tiflow.values import parse_address
 
 if TYPE_CHECKING:  # gRPC must not be imported before the guardian is started
-    from tiflow.exec.gate import Gate
-    from tiflow.exec.joining import Enrollment
-    from tiflow.exec.preparing import Step
-    from tiflow.exec.runner import Runner
-    from tiflow.exec.session import Session
-    from tiflow.exec.worker import Settings
-    from tiflow.rpc.tls import Tls
+    from tiflow.exec.net.gate import Gate
+    from tiflow.exec.net.joining import Enrollment
+    from tiflow.exec.net.session import Session
+    from tiflow.exec.prepare.pipeline import Step
+    from tiflow.exec.run.runner import Runner
+    from tiflow.exec.worker.main import Settings
+    from tiflow.security.tls import Tls
     from tiflow.store.holder import Holder
 
 LOCK_S_MAX = 10.0  #: time that an earlier guardian on the same directory gets to kill its children
@@ -184,21 +186,21 @@ async def _serve(
     tls: "Tls | None",
     enrollment: "Enrollment | None",
 ) -> None:
-    from tiflow.exec.blobs import Blobs
-    from tiflow.exec.envs.cache import Environments
-    from tiflow.exec.gate import Gate
-    from tiflow.exec.journal import Journal
-    from tiflow.exec.masters import Masters
-    from tiflow.exec.members import Members
-    from tiflow.exec.project_groups import ProjectGroups
-    from tiflow.exec.runner import Runner, now
-    from tiflow.exec.session import Identity, Session
-    from tiflow.exec.task_files import TaskFiles
+    from tiflow.exec.net.gate import Gate
+    from tiflow.exec.net.session import Identity, Session
+    from tiflow.exec.prepare.blobs import Blobs
+    from tiflow.exec.prepare.envs.cache import Environments
+    from tiflow.exec.prepare.project_groups import ProjectGroups
+    from tiflow.exec.prepare.task_files import TaskFiles
+    from tiflow.exec.reports.journal import Journal
+    from tiflow.exec.run.members import Members
+    from tiflow.exec.run.runner import Runner, now
     from tiflow.framework import types
-    from tiflow.rpc import expiry
-    from tiflow.rpc.callers import Connections
-    from tiflow.rpc.channels import Channels
-    from tiflow.rpc.local import LocalKey
+    from tiflow.rpc.masters import Masters
+    from tiflow.rpc.server import Connections
+    from tiflow.rpc.to_peers import Channels
+    from tiflow.security import expiry
+    from tiflow.security.local_key import LocalKey
     from tiflow.security.signed import KEY_BYTES
     from tiflow.spec.python import versions
     from tiflow.store.holder import machine
@@ -278,7 +280,7 @@ async def _serve(
         )
         monitor.check()  # before the first task can arrive
         if config.http_addr:
-            from tiflow.exec.monitoring import Monitoring  # only now, because the HTTP server needs memory
+            from tiflow.exec.net.monitoring import Monitoring  # only now, because the HTTP server needs memory
 
             await stack.enter_async_context(
                 Monitoring(runner, session, monitor, data_dir, blobs.holder).served(config.http_addr, tls)
@@ -324,7 +326,7 @@ async def _drain(
     runner: "Runner", session: "Session", holder: "Holder", connected: "asyncio.Task[None]", timeout_s: float
 ) -> None:
     """Accept no new tasks, wait for the running ones until `timeout_s`, release the rest, and close the session."""
-    from tiflow.exec.runner import now
+    from tiflow.exec.run.runner import now
 
     log.info("executor_draining", running=runner.agent.busy_slots)
     deadline_s = now() + timeout_s
@@ -355,11 +357,11 @@ async def _until_idle(runner: "Runner", timeout_s: float) -> None:
 
 def _tls(config: ExecutorConfig, data_dir: str) -> tuple["Tls | None", "Enrollment | None"]:
     """Load the certificates, or join. Raises InvalidArgument if they do not match the advertised address."""
-    from tiflow.rpc.tls import Tls
+    from tiflow.security.tls import Tls
 
     security = config.security
     if config.joins:
-        from tiflow.exec.joining import Enrollment
+        from tiflow.exec.net.joining import Enrollment
 
         enrollment = Enrollment(config, data_dir)
         return enrollment.wait(), enrollment
@@ -375,7 +377,7 @@ def _name(config: ExecutorConfig, tls: "Tls | None") -> str:
 
 
 def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUser | None) -> "Settings":
-    from tiflow.exec.worker import Settings
+    from tiflow.exec.worker.main import Settings
 
     passed = {name: value for name, value in os.environ.items() if any(fnmatchcase(name, p) for p in config.pass_env)}
     return Settings(
@@ -404,12 +406,12 @@ async def _served(
     """Serve results and logs at `config.addr`."""
     import grpc.aio
 
-    from tiflow.exec.server import Server
-    from tiflow.rpc.callers import GuardedServer
-    from tiflow.rpc.channel import SERVER_OPTIONS
+    from tiflow.exec.net.server import Server
     from tiflow.rpc.host import host_info
+    from tiflow.rpc.server import GuardedServer
     from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
-    from tiflow.rpc.tls import add_port
+    from tiflow.rpc.to_masters import SERVER_OPTIONS
+    from tiflow.security.tls import add_port
 
     server = grpc.aio.server(options=SERVER_OPTIONS)
     service = Server(

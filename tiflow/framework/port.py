@@ -1,6 +1,7 @@
 """The interface between a member (a job master or a worker) and its environment.
 
-In a cluster, the environment is the agent of the executor, at the other end of a socket (`tiflow.exec.member`). In a
+In a cluster, the environment is the agent of the executor, at the other end of a socket
+(`tiflow.exec.worker.member`). In a
 test it is `tiflow.testing`. Values cross this interface as msgpack bytes.
 
 Each worker is a task group of its own, with the name of the worker. The name of the job master is `""`.

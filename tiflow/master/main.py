@@ -14,61 +14,61 @@ import structlog
 from msgspec.structs import asdict
 from starlette.routing import Route
 
-from tiflow import connections, eventloop
-from tiflow import log as logging_setup
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
+from tiflow.base.values import parse_address, parse_duration_ms
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import prepare_data_dir
+from tiflow.daemon import connections, eventloop, interpreter
+from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.master import interpreter
-from tiflow.master.access import founding
-from tiflow.master.access.audit import Audit, AuditService
-from tiflow.master.access.audit_files import AuditFiles
-from tiflow.master.access.authentication import Authenticator
-from tiflow.master.access.gate import Gate
-from tiflow.master.access.identity import Identity
-from tiflow.master.access.joining import JoinService
-from tiflow.master.access.limits import Limits
-from tiflow.master.access.open_join import OpenJoinService
-from tiflow.master.access.secret_keys import SecretKeys
-from tiflow.master.access.secrets import SecretService
-from tiflow.master.access.service import AccessService
-from tiflow.master.access.tickets import TicketService
-from tiflow.master.access.web_gate import WebGate
-from tiflow.master.archive import Archive
-from tiflow.master.attempts import AttemptService
-from tiflow.master.blobs.keeper import Keeper
-from tiflow.master.blobs.pages import Pages
-from tiflow.master.blobs.service import BlobService
-from tiflow.master.clocks import Clocks
-from tiflow.master.cluster import ClusterService
-from tiflow.master.comparison import Comparison
-from tiflow.master.event_log import EventLog
-from tiflow.master.failed_jobs import FailedJobs
-from tiflow.master.feed import Feed, Status
-from tiflow.master.framework import FrameworkService
-from tiflow.master.hosts import HostService
-from tiflow.master.leader import Leader
-from tiflow.master.metadata import metadata_url
-from tiflow.master.monitoring.service import Monitoring
-from tiflow.master.overview import OverviewService
-from tiflow.master.peers_change import check_same_peers
-from tiflow.master.proposer import Proposer
-from tiflow.master.read_relay import ReadRelay
-from tiflow.master.relay import Relay
-from tiflow.master.requests import Api
-from tiflow.master.server import SERVER_OPTIONS, ClientServer, SessionServer
-from tiflow.master.service import Service
-from tiflow.master.session_input import session_handler
-from tiflow.master.status import StatusService
-from tiflow.master.storage.archive_copy import ArchiveCopy
-from tiflow.master.storage.peers import Peers
-from tiflow.master.storage.service import StorageService
-from tiflow.master.storage.values import Values
-from tiflow.master.takeover import lead_unless_data_is_lost, take_over
-from tiflow.master.traces import Trace, Traces
-from tiflow.master.upgrade import UpgradeTimer
+from tiflow.master.api.attempts import AttemptService
+from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.cluster import ClusterService
+from tiflow.master.api.dispatch import Api
+from tiflow.master.api.hosts import HostService
+from tiflow.master.api.item_pages import Pages
+from tiflow.master.api.jobs import Service
+from tiflow.master.api.joining import JoinService
+from tiflow.master.api.members import FrameworkService
+from tiflow.master.api.metrics import Monitoring
+from tiflow.master.api.open_join import OpenJoinService
+from tiflow.master.api.overview import OverviewService
+from tiflow.master.api.read_relay import ReadRelay
+from tiflow.master.api.secrets import SecretService
+from tiflow.master.api.server import SERVER_OPTIONS, ClientServer, SessionServer
+from tiflow.master.api.session_relay import Relay
+from tiflow.master.api.status import StatusService
+from tiflow.master.api.storage import StorageService
+from tiflow.master.api.tickets import TicketService
+from tiflow.master.api.tokens import AccessService
+from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.peers import Peers
+from tiflow.master.archive.rows import metadata_url
+from tiflow.master.archive.takeover import lead_unless_data_is_lost, take_over
+from tiflow.master.archive.values import Values
+from tiflow.master.auth import founding
+from tiflow.master.auth.audit import Audit, AuditService
+from tiflow.master.auth.audit_files import AuditFiles
+from tiflow.master.auth.authentication import Authenticator
+from tiflow.master.auth.gate import Gate
+from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.rate_limits import Limits
+from tiflow.master.auth.secret_keys import SecretKeys
+from tiflow.master.auth.web_gate import WebGate
+from tiflow.master.blobs.replicator import Keeper
+from tiflow.master.events.event_log import EventLog
+from tiflow.master.events.feed import Feed, Status
+from tiflow.master.leader.session_input import session_handler
+from tiflow.master.leader.term import Leader
+from tiflow.master.leader.traces import Trace, Traces
+from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.comparison import Comparison
+from tiflow.master.replica.peers_change import check_same_peers
+from tiflow.master.replica.proposer import Proposer
+from tiflow.master.replica.upgrade import UpgradeTimer
+from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
@@ -76,16 +76,15 @@ from tiflow.raft.api import Member
 from tiflow.raft.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc.api import Authenticate
-from tiflow.rpc.callers import Connections, GuardedServer
-from tiflow.rpc.channels import Channels
-from tiflow.rpc.tls import add_port
-from tiflow.sched.commands import FORMAT, MarkState
-from tiflow.sched.machine import Machine
+from tiflow.rpc.server import Connections, GuardedServer
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import FORMAT, MarkState
+from tiflow.security.tls import add_port
 from tiflow.spec.health import alone_warning
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
-from tiflow.store.store import Store
-from tiflow.values import parse_address, parse_duration_ms
+from tiflow.store.local import Store
 from tiflow.web.dashboard import dashboard_routes
 from tiflow.web.guard import Guard
 from tiflow.web.members import MemberRoutes
@@ -514,7 +513,7 @@ async def _cancel(*tasks: asyncio.Task[Any]) -> None:
 @contextlib.contextmanager
 def _exporting(endpoint: str, name: str) -> Iterator[Callable[[Trace], None]]:
     try:
-        from tiflow.master.otel import Exporter
+        from tiflow.master.monitoring.otel import Exporter
     except ImportError as error:
         raise InvalidArgument(
             f"traces.endpoint is set, but OpenTelemetry is missing ({error}); run `pip install 'tiflow[otel]'`"

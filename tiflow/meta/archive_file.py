@@ -16,13 +16,13 @@ import sqlalchemy as sa
 from msgspec import Struct
 
 from tiflow.meta import schema
-from tiflow.meta.history import History
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
+from tiflow.meta.queries import History
 from tiflow.meta.records import EventRow
-from tiflow.meta.store import read_projection, upsert
 from tiflow.meta.tables import JOB_EVENTS, PROJECTION
-from tiflow.sched.archive import ALL_JOBS
-from tiflow.sched.model import MASTERS
+from tiflow.meta.writer import read_projection, upsert
+from tiflow.sched.apply.archive import ALL_JOBS
+from tiflow.sched.state.model import MASTERS
 
 FILE_NAME: Final = "archive.db"
 CHANGES = sa.Table(

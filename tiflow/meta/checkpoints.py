@@ -24,9 +24,9 @@ from sqlalchemy.dialects import mysql, sqlite
 
 from tiflow.errors import FailedPrecondition, TiflowError, Unavailable
 from tiflow.meta.records import Fence
-from tiflow.meta.store import CHUNK_ROWS, upsert
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOB_FENCES, JOBS, PROJECTION
-from tiflow.sched.checkpoints import COPIED, replaced
+from tiflow.meta.writer import CHUNK_ROWS, upsert
+from tiflow.sched.apply.checkpoints import COPIED, replaced
 from tiflow.spec.model import Millis
 from tiflow.spec.views import Checkpoint
 

@@ -10,10 +10,10 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from tiflow.meta.records import EventRow, JobRow, archive_parts
-from tiflow.meta.store import delete_rows, read_archives, upsert, write_archives
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
-from tiflow.sched.archive import ALL_JOBS
-from tiflow.sched.model import Saved
+from tiflow.meta.writer import delete_rows, read_archives, upsert, write_archives
+from tiflow.sched.apply.archive import ALL_JOBS
+from tiflow.sched.state.model import Saved
 
 PAGE_JOBS: Final = 200
 PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size

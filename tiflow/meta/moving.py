@@ -12,14 +12,14 @@ import sqlalchemy as sa
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from tiflow.base.parts import in_parts
 from tiflow.errors import FailedPrecondition
 from tiflow.meta import schema
-from tiflow.meta.history import unpack_archive
 from tiflow.meta.job_records import PAGE_BYTES, PAGE_JOBS, JobRecord, read_records, saved_of, write_records
-from tiflow.meta.store import Position, Store, delete_rows, read_projection
+from tiflow.meta.queries import unpack_archive
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOB_FENCES, JOBS, PROJECTION, TABLES_OF_A_JOB
-from tiflow.parts import in_parts
-from tiflow.sched.model import Saved
+from tiflow.meta.writer import Position, Store, delete_rows, read_projection
+from tiflow.sched.state.model import Saved
 
 
 def is_abandoned(owner: str) -> bool:

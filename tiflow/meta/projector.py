@@ -22,8 +22,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from tiflow.meta.records import Batch, JobVersion, Refused
 from tiflow.meta.schema import NewerSchema
-from tiflow.meta.store import ForeignCluster, Position, Store
 from tiflow.meta.tables import is_outage, open_engine, reason, shown
+from tiflow.meta.writer import ForeignCluster, Position, Store
 
 log = structlog.get_logger()
 

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from tiflow.errors import InvalidArgument
-from tiflow.sched.model import JOB_TERMINAL, JobState
+from tiflow.sched.state.model import JOB_TERMINAL, JobState
 
 #: Longer waits count as an outage. When the process stops, it waits for a thread that is connecting or reading.
 CONNECT_TIMEOUT_S = 3

@@ -8,12 +8,12 @@ from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
 from tiflow.meta import schema
-from tiflow.meta.history import History
 from tiflow.meta.moving import is_abandoned
+from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
-from tiflow.meta.store import read_projection
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOB_FENCES, JOBS, PROJECTION, TERMINAL
-from tiflow.sched.model import JobState
+from tiflow.meta.writer import read_projection
+from tiflow.sched.state.model import JobState
 
 #: Distance between the last known revision of the lost cluster and the first of the new one. The lost cluster may
 #: have used uids that the database does not know; they must not be reused, since executors may keep results under

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from tiflow.files import sync_directory
 from tiflow.raft.api import NodeStatus, StateMachine
 from tiflow.raft.codec import REGULAR
 from tiflow.raft.identity import DirectoryLock, Identity, read_identity, save_identity

@@ -4,7 +4,7 @@ from typing import Final
 
 import grpc
 
-from tiflow.grpc_channel import new_channel
+from tiflow.base.grpc_channel import new_channel
 from tiflow.raft.api import Security
 from tiflow.raft.direct import MESSAGE_BYTES_MAX
 

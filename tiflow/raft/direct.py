@@ -14,7 +14,7 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from tiflow.connections import ConnectionLimit, accept, disconnect
+from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
 from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.api import Security

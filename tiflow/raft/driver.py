@@ -17,8 +17,8 @@ import grpc
 import msgspec
 import structlog
 
+from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.errors import FailedPrecondition
-from tiflow.eventloop import TIMER_STEP_S
 from tiflow.raft import copies
 from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig

@@ -31,8 +31,8 @@ from typing import Final, NamedTuple, overload
 import pysyncobj.syncobj
 from msgspec import Struct
 
+from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
-from tiflow.files import sync_directory
 from tiflow.raft.disk import DiskSpace, is_no_space, is_shortage
 
 MAGIC: Final = b"TIFLOGv1"
@@ -139,7 +139,7 @@ class JournalFile:
         self._preallocate_bytes = preallocate_bytes
         self._segments = self._find()
         self.existed = bool(self._segments)
-        for path in directory.glob("journal-*.tmp"):  # master/upgrade.py relies on this to detect a downgrade
+        for path in directory.glob("journal-*.tmp"):  # master/replica/upgrade.py relies on this to detect a downgrade
             path.unlink()
         if not self._segments:
             self._create(1, b"")

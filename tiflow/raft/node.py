@@ -15,6 +15,7 @@ from typing import Any, Final
 import structlog
 from msgspec import Struct
 
+from tiflow.daemon.metrics import Histogram
 from tiflow.errors import (
     InvalidArgument,
     NoSpace,
@@ -24,7 +25,6 @@ from tiflow.errors import (
     TiflowError,
     Unavailable,
 )
-from tiflow.metrics import Histogram
 from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.core import ProposalFailure

@@ -18,8 +18,8 @@ from typing import BinaryIO, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
+from tiflow.base.files import sync_directory
 from tiflow.errors import FailedPrecondition
-from tiflow.files import sync_directory
 
 MAGIC: Final = b"TIFSNAP1"
 CHUNK_BYTES: Final = 256 << 10

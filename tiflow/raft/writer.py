@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from tiflow.metrics import Histogram
+from tiflow.daemon.metrics import Histogram
 from tiflow.raft.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
 from tiflow.raft.journal import JournalFile, Op
 

@@ -268,7 +268,7 @@ class WatchJob(Request[JobUpdate], frozen=True):
 
 
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
-    """Return the number of tasks of a group, and their states (`sched/grid.py`) as gzip."""
+    """Return the number of tasks of a group, and their states (`sched/query/grid.py`) as gzip."""
 
     reads = True
     id: Text

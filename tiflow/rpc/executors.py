@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
+from tiflow.base.startup import Deferred
 from tiflow.errors import Unavailable
-from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.executor_routes import ExecutorRoutes, Interrupted
-from tiflow.startup import Deferred
+from tiflow.rpc.to_executors import ExecutorRoutes, Interrupted
+from tiflow.rpc.to_masters import MasterChannel
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb

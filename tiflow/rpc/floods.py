@@ -15,8 +15,8 @@ from typing import Any, Final
 import grpc
 import structlog
 
-from tiflow import connections
-from tiflow.rpc.callers import host_of
+from tiflow.daemon import connections
+from tiflow.rpc.server import host_of
 
 REFUSALS_MAX, WINDOW_S = 500, 2.5  #: of all hosts together
 HANDSHAKE_BYTES: Final = 8 << 10  #: of each connection, which are not counted

@@ -9,9 +9,9 @@ import grpc
 
 from tiflow.errors import NoSpace, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.executor_reads import holder_call, read_error
-from tiflow.rpc.executor_routes import DIRECT_OPTIONS, PROBE_WAIT_S, RELAY_OPTIONS
+from tiflow.rpc.executor_calls import holder_call, read_error
+from tiflow.rpc.to_executors import DIRECT_OPTIONS, PROBE_WAIT_S, RELAY_OPTIONS
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.blobs import Route
 
 Reply = TypeVar("Reply")

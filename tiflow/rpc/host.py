@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from tiflow import __version__
-from tiflow.rpc.tls import Tls
+from tiflow.security.tls import Tls
 from tiflow.spec.diagnosis import HostInfo
 
 

@@ -10,8 +10,8 @@ import grpc
 
 from tiflow.errors import Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import ATTEMPT_S_MAX, MasterChannel
 from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.to_masters import ATTEMPT_S_MAX, MasterChannel
 
 Reply = TypeVar("Reply")
 

@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from tiflow.files import sync_directory
+from tiflow.base.files import sync_directory
 
 #: an empty file in the data directory of each master, unless an older release has created the directory
 AUTH_REQUIRED = "auth-required"

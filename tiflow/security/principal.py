@@ -5,9 +5,9 @@ from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
 
 from msgspec import Struct
 
+from tiflow.base.values import show
 from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.spec.rules import check_id
-from tiflow.values import show
 
 MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
 #: a caller without a proof in a cluster that asks for none: it is insecure, or was upgraded and is not closed yet

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from shlex import quote
 
+from tiflow.base.values import is_loopback
 from tiflow.spec.health import diagnose, master_warnings
 from tiflow.spec.overview import Alert, ClusterOverview, Problem
 from tiflow.spec.upgrade import obstacles, pending_upgrade
 from tiflow.spec.views import HoldInfo, UpgradeInfo
-from tiflow.values import is_loopback
 
 CRITICAL, WARNING, INFO = "critical", "warning", "info"
 #: by the state of a problem: the verb, and the commands for one and for all

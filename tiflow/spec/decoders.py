@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from tiflow.systems import after_fork
+from tiflow.base.systems import after_fork
 
 _lock = threading.RLock()
 after_fork(lambda: _lock._at_fork_reinit())  # type: ignore[attr-defined]

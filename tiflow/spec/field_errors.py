@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from tiflow.base.values import show, show_bytes, show_duration
 from tiflow.errors import InvalidArgument
-from tiflow.values import show, show_bytes, show_duration
 
 #: field → (key in job files and on the command line, argument in Python), if these have other names or units. All
 #: other fields have the same name everywhere, with `-` instead of `_` in job files.

@@ -72,6 +72,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.toml import check_keys, read_toml, type_error
+from tiflow.base.values import parse_bytes, parse_duration_ms, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.decoders import decoder
 from tiflow.spec.env_option import parse_env, parse_variables
@@ -100,8 +102,6 @@ from tiflow.spec.notifications import as_job_file, is_job_file
 from tiflow.spec.parse import master_work, parse_resources, parse_selector
 from tiflow.spec.paths import is_of_executors, with_slashes
 from tiflow.spec.sources import lines
-from tiflow.toml import check_keys, read_toml, type_error
-from tiflow.values import parse_bytes, parse_duration_ms, show
 
 
 class PlacementFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct, ValidationError, convert
 
+from tiflow.base.terminal import span
 from tiflow.spec.views import JobInfo
-from tiflow.terminal import span
 
 WAITING_MAX = 20  #: further texts are ignored
 _Amount = Annotated[float, Meta(ge=0, le=1e18)]  # which excludes NaN

@@ -10,7 +10,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.spec.model import URL_CHARS_MAX, Cause, Command, JobSpec
 
 SECRET = "secret:"  #: prefix of a URL that is the value of a secret
-WEBHOOK = "tiflow.exec.webhook:post"  #: stored specs have this name, so it must not change
+WEBHOOK = "tiflow.exec.worker.webhook:post"  #: stored specs have this name, so it must not change
 URL_VARIABLE, EVENT_VARIABLE = "WEBHOOK_URL", "TIFLOW_EVENT"
 _COMMAND = {"attempts": 10, "backoff": "1s", "backoff-multiplier": 2, "backoff-max": "5m"}
 _URL = _COMMAND | {"name": "webhook", "attempts": 300, "timeout": "20s"}  #: about a day

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec import msgpack
 
+from tiflow.base.values import parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,
@@ -16,7 +17,6 @@ from tiflow.spec.model import (
     Selector,
 )
 from tiflow.spec.rules import ID_CHARS, ID_WORDS
-from tiflow.values import parse_pairs, show
 
 
 def parse_selector(text: str, key: str) -> Selector:

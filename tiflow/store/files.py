@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from tiflow.files import sync_directory
+from tiflow.base.files import sync_directory
 from tiflow.spec.blobs import Key
 from tiflow.spec.model import Blob
 

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channels import Channels
+from tiflow.rpc.to_peers import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, Part, ResultFile, Route
 from tiflow.spec.model import Blob
-from tiflow.store.store import DamagedBlob, Store
+from tiflow.store.local import DamagedBlob, Store
 
 READ_S_MAX = 60.0  #: for one part; the source may first have to check a large file
 REPORTED_S_MAX = 0.5  #: time that a reply waits for the report of its changes

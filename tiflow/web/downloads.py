@@ -7,7 +7,7 @@ from typing import Any
 
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import decode_reply
+from tiflow.rpc.executor_calls import decode_reply
 from tiflow.web.cluster import get_executor
 from tiflow.web.errors import Gone
 from tiflow.web.route import Call, Stream

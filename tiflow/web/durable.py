@@ -6,9 +6,9 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
+from tiflow.base.ids import new_id
 from tiflow.errors import AlreadyExists, InvalidArgument
-from tiflow.ids import new_id
 from tiflow.rpc import api
 from tiflow.spec.model import INLINE_BYTES_MAX
 from tiflow.spec.python.encoding import encode_plain

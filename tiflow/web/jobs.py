@@ -8,9 +8,10 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, defstruct, msgpack
 from msgspec.structs import asdict, fields, replace
 
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
+from tiflow.base.ids import new_id
+from tiflow.base.values import parse_duration_ms
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from tiflow.ids import new_id
 from tiflow.rpc import api
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.job_file import JobFile, parse_job
@@ -18,7 +19,6 @@ from tiflow.spec.job_filter import JobFilter
 from tiflow.spec.model import JobSpec
 from tiflow.spec.validate import check_job
 from tiflow.spec.views import CheckpointInfo, JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
-from tiflow.values import parse_duration_ms
 from tiflow.web.engine import OUR_TYPES, EngineJob, Job, job_view, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Call, Page, Parameters, convert
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
+from tiflow.rpc.executor_calls import alive_first, latest_attempt, log_holder, may_have_log, why_no_output
 from tiflow.web.downloads import TEXT, kept_alive, read_executor
 from tiflow.web.errors import Gone, OutOfRange
 from tiflow.web.route import Call, Parameters, Stream

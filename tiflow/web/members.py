@@ -17,10 +17,10 @@ from starlette.responses import Response
 from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.framework.port import BODY_BYTES_MAX, MASTER, MASTER_GROUP, RESERVED_ROUTES, name_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.channels import Channels
 from tiflow.rpc.status import from_rpc_error
-from tiflow.sched.model import Job
-from tiflow.sched.state import State
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
 from tiflow.web.errors import error_response
 from tiflow.web.route import read_body
 

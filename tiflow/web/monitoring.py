@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from tiflow.metrics import CONTENT_TYPE, Histogram, Page
+from tiflow.daemon.metrics import CONTENT_TYPE, Histogram, Page
 
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 REQUEST_SERIES_MAX: Final = 300  #: job masters can answer with any status code

@@ -12,7 +12,7 @@ from msgspec import Meta, Raw, Struct, json, msgpack
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import STORE_READERS_MAX, alive_first
+from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
 from tiflow.spec.counting import has_more_values
 from tiflow.spec.model import MASTER_GROUP, KeptResult, decode_results
 from tiflow.spec.python.encoding import Pickled

@@ -20,11 +20,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from tiflow.base.toml import suggest
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc import api
 from tiflow.security.principal import UNVERIFIED, Caller
 from tiflow.security.rights import RIGHTS
-from tiflow.toml import suggest
 from tiflow.web.errors import TooLarge, error_response, request_id
 from tiflow.web.server import ABORT_AFTER, REQUEST_S
 

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import NODEFAULT, defstruct
 from msgspec.structs import asdict, fields
 
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
 from tiflow.rpc import api
 from tiflow.spec.attempts import TaskAttempts
 from tiflow.spec.job_file import JobFile

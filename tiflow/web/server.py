@@ -13,10 +13,10 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from tiflow.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
+from tiflow.base.values import parse_address
+from tiflow.daemon.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
-from tiflow.rpc.tls import Tls
-from tiflow.values import parse_address
+from tiflow.security.tls import Tls
 
 REQUEST_S: Final = 60.0  #: time limit from the headers to the response, and again for sending the response
 ABORT_AFTER: Final = "abort_after"  #: key in the state of a connection: the function that moves its deadline

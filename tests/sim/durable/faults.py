@@ -5,13 +5,13 @@ from msgspec.structs import replace
 from tests.sim.durable.process import Process
 from tests.sim.durable.programs import SIGNALS
 from tests.sim.durable.world import EXECUTORS, Session, World
-from tiflow.sched import commands as c
-from tiflow.sched.limits import ClusterLimits
-from tiflow.sched.model import Job
-from tiflow.sched.prune import archive_of
-from tiflow.sched.snapshot import decode_state, encode_state
-from tiflow.sched.step_retry import repeated_steps
-from tiflow.sched.unarchive import unarchive_commands
+from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.step_retry import repeated_steps
+from tiflow.sched.apply.unarchive import unarchive_commands
+from tiflow.sched.state import commands as c
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import DEFAULT_PROJECT
 
 #: methods of `Faults`, and the highest probability of each per event

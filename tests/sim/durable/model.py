@@ -10,8 +10,8 @@ from msgspec import Struct, msgpack
 from tests.sim.durable.process import Process
 from tests.sim.raft.ledger import Violation
 from tiflow.client.durable.perform import CurrentStep
-from tiflow.sched.model import Job
-from tiflow.sched.state import State
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
 from tiflow.spec.model import MASTER_GROUP, Blob
 from tiflow.spec.python import calls
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, TIMEOUT, Step, StepReply, StepRequest

@@ -4,7 +4,8 @@ from tests.sim.raft.planted import Edit, Plant
 from tiflow.client.durable import entry
 from tiflow.client.durable.ledger import Ledger
 from tiflow.client.durable.replay import Replay
-from tiflow.sched import jobs, snapshot, step_retry, steps, unarchive
+from tiflow.sched.apply import jobs, step_retry, steps, unarchive
+from tiflow.sched.state import snapshot
 
 _KILLS = {"kill": 0.03}
 _RETRIES = {"retry": 0.06, "cancel": 0.004}

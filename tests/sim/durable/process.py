@@ -9,9 +9,9 @@ from msgspec import msgpack
 
 from tiflow.client.durable import entry, perform
 from tiflow.errors import TaskStopped
-from tiflow.exec.step_calls import StepCalls
-from tiflow.sched.commands import TaskEvent
-from tiflow.sched.model import Placement
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.sched.state.commands import TaskEvent
+from tiflow.sched.state.model import Placement
 from tiflow.spec.failures import CannotRun, TryAgain
 from tiflow.spec.items import items_slice
 from tiflow.spec.model import MASTER_GROUP, RESULT_INLINE_BYTES_MAX, GroupSpec

@@ -16,7 +16,7 @@ from tests.sim.durable.world import World
 from tests.sim.raft.schedule import STEPS
 from tests.sim.raft.world import Trace
 from tiflow.client.durable import data
-from tiflow.master import steps as step_requests
+from tiflow.master.leader import steps as step_requests
 from tiflow.spec.model import Blob
 
 

@@ -17,7 +17,7 @@ from tests.sim.durable.schedule import run, simulation
 from tests.sim.durable.world import Session
 from tests.sim.raft.runner import Task
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import CancelJob, DeleteJob, TaskEvent, TaskEvents
+from tiflow.sched.state.commands import CancelJob, DeleteJob, TaskEvent, TaskEvents
 from tiflow.spec import model, steps
 
 PLANTED_STEPS = 400

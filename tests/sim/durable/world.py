@@ -19,19 +19,19 @@ from tests.sim.raft.world import Trace
 from tiflow.client.durable import specs
 from tiflow.client.durable.data import Arguments
 from tiflow.errors import Internal
-from tiflow.exec.step_calls import StepCalls
-from tiflow.master.steps import StepRequests
-from tiflow.master.watchers import Watchers
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.master.leader.steps import StepRequests
+from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched import commands as c
-from tiflow.sched.admission import admit
-from tiflow.sched.checks import check
-from tiflow.sched.duties import due, due_timers, next_due_ms, recalled
-from tiflow.sched.machine import Machine, Reply
-from tiflow.sched.model import Job, group_spec
-from tiflow.sched.plan import plan
-from tiflow.sched.room import room_max
-from tiflow.sched.state import State
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.plan.duties import due, due_timers, next_due_ms, recalled
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.invariants import check
+from tiflow.sched.state import commands as c
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, group_spec
+from tiflow.sched.state.room import room_max
 from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 from tiflow.spec.python import calls
 from tiflow.spec.steps import SIGNAL

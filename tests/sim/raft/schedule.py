@@ -10,7 +10,7 @@ from unittest import mock
 import pysyncobj.syncobj
 from msgspec import Struct
 
-import tiflow.files
+import tiflow.base.files
 import tiflow.raft.disk
 import tiflow.raft.election
 import tiflow.raft.journal
@@ -43,7 +43,7 @@ def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
     try:
         with (
             mock.patch.object(pysyncobj.syncobj, "monotonicTime", clock),
-            mock.patch.object(tiflow.files, "os", files),
+            mock.patch.object(tiflow.base.files, "os", files),
             mock.patch.object(tiflow.raft.journal, "os", files),
             mock.patch.object(tiflow.raft.snapshot, "os", files),
             mock.patch.object(tiflow.raft.disk, "os", files),

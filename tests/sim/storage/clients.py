@@ -8,9 +8,9 @@ from tests.sim.raft.ledger import Violation
 from tests.sim.storage.model import KEYS
 from tiflow.errors import FailedPrecondition, NotFound, Rejected, TiflowError
 from tiflow.meta.checkpoints import Holder
-from tiflow.sched import commands
-from tiflow.sched.limits import ClusterLimits
-from tiflow.sched.model import MASTERS
+from tiflow.sched.state import commands
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.model import MASTERS
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 INLINE_BYTES_MAX = 8

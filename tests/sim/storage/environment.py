@@ -14,12 +14,12 @@ from msgspec import msgpack
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.loop import Loop
 from tiflow.errors import TiflowError, Unavailable
-from tiflow.master.storage.peers import ArchiveReply
+from tiflow.master.archive.peers import ArchiveReply
 from tiflow.meta.archive_file import CHANGES, ArchiveFile
-from tiflow.meta.history import History
 from tiflow.meta.job_records import read_records
+from tiflow.meta.queries import History
 from tiflow.meta.tables import PROJECTION, TABLES_OF_A_JOB
-from tiflow.sched.model import MASTERS
+from tiflow.sched.state.model import MASTERS
 
 CALL_TIMEOUT_S = 2.0
 

@@ -3,15 +3,15 @@
 from tests.sim.raft.ledger import Violation
 from tests.sim.raft.member import Member
 from tests.sim.storage.environment import MemoryArchive, MemoryFiles, SimPeers, ThreadedLoop
-from tiflow.master.archive import MastersArchive
-from tiflow.master.proposer import Proposer
-from tiflow.master.storage.archive_copy import ArchiveCopy
-from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
-from tiflow.master.storage.values import Values
+from tiflow.master.archive.archive import MastersArchive
+from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
+from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.values import Values
+from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
 from tiflow.raft.snapshot import HEAD, MAGIC
-from tiflow.sched.machine import Machine
-from tiflow.sched.snapshot import decode_head
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.snapshot import decode_head
 
 
 class WatchedMachine(Machine):

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from tests.sim.raft.ledger import Violation
 from tiflow.errors import Internal
-from tiflow.sched.checkpoints import COPIED
-from tiflow.sched.commands import (
+from tiflow.sched.apply.checkpoints import COPIED
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import (
     DeleteArchived,
     DeleteJob,
     PruneJobs,
@@ -17,8 +18,7 @@ from tiflow.sched.commands import (
     decode_entry,
     encode_entry,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Saved
+from tiflow.sched.state.model import Saved
 
 KEYS = "ab"
 

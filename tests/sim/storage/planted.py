@@ -1,12 +1,12 @@
 """Planted bugs in the archive and the checkpoints; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.master.storage.archive_copy import ArchiveCopy
-from tiflow.master.storage.checkpoints import ReplicatedCheckpoints
-from tiflow.master.storage.values import Values
+from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
+from tiflow.master.archive.copy import ArchiveCopy
+from tiflow.master.archive.values import Values
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft.core import Core
-from tiflow.sched import archive, checkpoints
+from tiflow.sched.apply import archive, checkpoints
 
 _WIPES = {"wipe": 0.005}
 PLANTS = {

@@ -7,7 +7,8 @@ from tests.sim.raft.schedule import STEPS, simulation
 from tests.sim.raft.weather import draw
 from tests.sim.storage.clients import INLINE_BYTES_MAX
 from tests.sim.storage.world import FAULTS, StorageWorld
-from tiflow.master.storage import archive_copy, checkpoints, values
+from tiflow.master.archive import checkpoints, values
+from tiflow.master.archive import copy as archive_copy
 from tiflow.meta import archive_file
 from tiflow.raft.library import Limits
 

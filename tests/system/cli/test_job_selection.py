@@ -20,7 +20,7 @@ from tiflow.rpc import api
 #: each search takes several requests, and the label `archive=down` finds the archive unavailable
 PATCH = """
 from tiflow.errors import Unavailable
-from tiflow.master import job_list
+from tiflow.master.api import job_list
 job_list.WALKED_MAX = job_list.SEARCHED_MAX = job_list.LIST_MAX = 2
 with_archived = job_list._Search.with_archived
 async def unless_down(search, *args):

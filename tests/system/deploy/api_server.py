@@ -9,7 +9,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from tiflow.rpc import certificates
+from tiflow.security import certificates
 from tiflow.security.principal import MASTER, Principal
 
 Object = dict[str, Any]

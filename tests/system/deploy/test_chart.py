@@ -20,9 +20,9 @@ from tiflow import chaos
 from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, load_master
-from tiflow.master.access.identity import Identity
-from tiflow.rpc.tls import MASTER_HOST
+from tiflow.master.auth.identity import Identity
 from tiflow.security import tokens
+from tiflow.security.tls import MASTER_HOST
 
 CHART = str(ENGINE / "helm" / "tiflow")
 HELMS = ("helm3", "helm4")

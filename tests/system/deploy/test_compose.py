@@ -50,7 +50,7 @@ def test_no_container_can_be_joined_without_a_token(name: str, monkeypatch: pyte
     loaded = []
     monkeypatch.setattr("tiflow.master.main.run", lambda settings, **_: loaded.append(settings))
     monkeypatch.setattr("tiflow.exec.main.run", lambda settings, _: loaded.append(settings))
-    monkeypatch.setattr("tiflow.eventloop.prepare_grpc", lambda: None)
+    monkeypatch.setattr("tiflow.daemon.eventloop.prepare_grpc", lambda: None)
 
     for service in json.loads(done.stdout)["services"].values():
         program, *options = service.get("entrypoint") or [""]

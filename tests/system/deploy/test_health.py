@@ -10,7 +10,7 @@ from threading import Thread
 import pytest
 
 from tests.system.deploy.tools import ENGINE, run
-from tiflow.rpc import certificates
+from tiflow.security import certificates
 from tiflow.security.principal import MASTER, Principal
 
 PROGRAM = (ENGINE / "docker" / "health.sh").read_text()

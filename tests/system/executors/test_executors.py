@@ -120,7 +120,7 @@ def test_an_executor_whose_disk_is_full_gets_no_tasks_until_there_is_space(small
 
 
 FORGET_FIRST_ASSIGNMENT = """
-from tiflow.exec.agent import Agent
+from tiflow.exec.agent.core import Agent
 
 assign, forgotten = Agent.assign, []
 
@@ -144,7 +144,8 @@ def test_an_assignment_that_an_executor_has_forgotten_is_sent_again(new_cluster:
 
 #: an excluded executor stays excluded for the whole test, and its lost task avoids it, also on a slow machine
 LONG_EXCLUSION = """
-from tiflow.sched import admission, limits, model
+from tiflow.sched.apply import admission
+from tiflow.sched.state import limits, model
 
 admission.LIMITS = limits.ClusterLimits(excluded_ms=600_000)
 model.APART_MS = 600_000

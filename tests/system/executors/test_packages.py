@@ -19,8 +19,8 @@ from uv import find_uv_bin
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tiflow.exec.envs.cache import BUILDS_MAX
-from tiflow.exec.envs.relay import Relay
+from tiflow.exec.prepare.envs.cache import BUILDS_MAX
+from tiflow.exec.prepare.envs.index_proxy import Relay
 from tiflow.spec.python import last_resort
 
 SITE = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"

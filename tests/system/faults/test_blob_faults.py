@@ -138,7 +138,7 @@ def test_the_data_of_an_archived_job_is_kept_until_it_is_deleted_or_room_is_need
 
 
 def test_lost_data_fails_its_tasks_with_a_reason(new_cluster: NewCluster):
-    patch = "from tiflow.exec import blobs; blobs.WAIT_S_MAX = 0.5"
+    patch = "from tiflow.exec.prepare import blobs; blobs.WAIT_S_MAX = 0.5"
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG)
     job = submit(cluster.client(), retry=tiflow.RetryPolicy(attempts=1))
     for name in ("e1", "e2"):
@@ -188,7 +188,7 @@ def test_the_data_of_a_schedule_survives_the_loss_of_all_executors(new_cluster: 
 
 @pytest.mark.parametrize("can_repeat", [True, False])
 def test_outputs_that_are_lost_with_their_executor_are_computed_again(new_cluster: NewCluster, tmp_path, can_repeat):
-    patches = {"e2": "from tiflow.exec import task_files; task_files.WAIT_S_MAX = 0.5"}
+    patches = {"e2": "from tiflow.exec.prepare import task_files; task_files.WAIT_S_MAX = 0.5"}
     cluster = new_cluster(masters=1, executors=2, master_config=CONFIG, patches=patches)
     client = cluster.client()
     make = f"mkdir {tmp_path}/{{index}} || {str(can_repeat).lower()} && echo {{index}} > made"

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster, eventually
 from tiflow import MasterInfo
-from tiflow.master.clocks import Clocks, correction_ms
+from tiflow.master.replica.clocks import Clocks, correction_ms
 
 NewCluster = Callable[..., Cluster]
 

@@ -10,7 +10,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.work import marks
 from tests.unit.sched.support import Cluster as Machine
 from tiflow import AlreadyExists
-from tiflow.sched.commands import FORMAT, SetFormat
+from tiflow.sched.state.commands import FORMAT, SetFormat
 
 WORK = [Path(marks.__file__).parent]
 

@@ -18,11 +18,11 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.mysql import Server
 from tiflow.client.client import Client
 from tiflow.errors import TiflowError
-from tiflow.master.metadata import StateSource
+from tiflow.master.archive.rows import StateSource
 from tiflow.meta.records import JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_EVENTS, JOBS, open_engine
 from tiflow.raft.backup import read_member
-from tiflow.sched.machine import Machine
+from tiflow.sched.apply.machine import Machine
 
 OUTAGE_S = float(os.environ.get("TIFLOW_OUTAGE_S", "0"))
 

@@ -15,9 +15,9 @@ import pytest
 import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
-from tiflow.exec import journal, reporter
+from tiflow.exec.reports import journal, reporter
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.local import LocalKey
+from tiflow.security.local_key import LocalKey
 
 WORK = [str(Path(marks.__file__).parent)]
 TTL_S = 3.0 * SLOWDOWN

@@ -21,7 +21,7 @@ signal.signal(signal.SIGUSR1, lambda *_: warnings.warn("of a library"))
 #: the last lines are only written if the process waits for them
 SLOW_LOG = """
 import threading
-from tiflow.log import background, queued, sinks
+from tiflow.daemon.log import background, queued, sinks
 waiting, drain = threading.Event(), queued.QueuedStream.drain
 def write(fd, data):
     if b"guardian_died" in data or b"executor_stopped" in data:

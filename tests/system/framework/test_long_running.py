@@ -96,7 +96,7 @@ def test_stuck_workers_are_shown_and_replaced(new_cluster: NewCluster):
 
 
 def test_workers_are_spread_again_after_a_rolling_restart_and_after_a_drain(new_cluster: NewCluster):
-    soon = "import tiflow.master.rebalancing as it; it.SETTLE_MS, it.ROUND_S = 500, 0.2"
+    soon = "import tiflow.master.leader.rebalancing as it; it.SETTLE_MS, it.ROUND_S = 500, 0.2"
     cluster = new_cluster(masters=1, executors=2, slots=5, patches={"m1": soon})
     with FakeJob(cluster) as job:
 

@@ -66,7 +66,7 @@ def stuck():
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    patch = "from tiflow.master import overview; overview.LONG_WAIT_MS, overview.JOBS_MAX = -1, 1"
+    patch = "from tiflow.master.api import overview; overview.LONG_WAIT_MS, overview.JOBS_MAX = -1, 1"
     with Cluster(masters=1, executors=1, slots=4, patches={"m1": patch}) as cluster:
         (cluster.directory / "shop.py").write_text(SHOP)
         cluster.cli("deploy", "shop.py", check=True)

@@ -15,7 +15,7 @@ import pytest
 import tiflow
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tiflow.client.options import job_spec
-from tiflow.exec import webhook
+from tiflow.exec.worker import webhook
 
 
 class Receiver(ThreadingHTTPServer):

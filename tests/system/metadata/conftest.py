@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.support.mysql import Server
-from tiflow.meta.history import History
+from tiflow.meta.queries import History
 from tiflow.meta.records import Batch, EventRow, JobRow, JobVersion
 from tiflow.meta.tables import TERMINAL, open_engine
 

@@ -13,7 +13,7 @@ from tests.support.mysql import Server
 from tests.system.metadata.conftest import CLUSTER, State, create_database
 from tests.unit.sched import test_framework as framework
 from tests.unit.sched.support import KEPT, Cluster
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -22,13 +22,13 @@ from tiflow.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from tiflow.master import checkpoints as service_module
-from tiflow.master.checkpoints import CheckpointService
-from tiflow.master.metadata import StateSource
+from tiflow.master.archive import database_checkpoints as service_module
+from tiflow.master.archive.database_checkpoints import CheckpointService
+from tiflow.master.archive.rows import StateSource
 from tiflow.meta.checkpoints import Checkpoints, Holder, Write
 from tiflow.meta.records import Batch
-from tiflow.meta.store import Store
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOB_FENCES, open_engine
+from tiflow.meta.writer import Store
 
 WAIT_S = 30.0
 

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from tests.system.metadata.conftest import State, history_of
 from tests.unit.sched.support import Cluster
 from tiflow.errors import Unavailable
-from tiflow.master.archive import DatabaseArchive
-from tiflow.master.metadata import StateSource
-from tiflow.meta.store import Store
+from tiflow.master.archive.archive import DatabaseArchive
+from tiflow.master.archive.rows import StateSource
 from tiflow.meta.tables import METADATA, open_engine
-from tiflow.sched import model
-from tiflow.sched.commands import DeleteJob, PauseJob, PruneJobs, ResumeJob
-from tiflow.sched.views import job_state, results
+from tiflow.meta.writer import Store
+from tiflow.sched.query.tasks import job_state, results
+from tiflow.sched.state import model
+from tiflow.sched.state.commands import DeleteJob, PauseJob, PruneJobs, ResumeJob
 
 
 def write(url: str, state: State) -> None:

@@ -9,14 +9,14 @@ from msgspec import msgpack
 from tests.system.metadata.conftest import State, history_of, refusing_large
 from tests.system.metadata.test_projector import in_database, projector_of, running, until
 from tests.unit.sched.support import Cluster
-from tiflow.master import metadata
-from tiflow.master.metadata import StateSource
+from tiflow.master.archive import rows as metadata
+from tiflow.master.archive.rows import StateSource
 from tiflow.meta import projector as projector_module
-from tiflow.meta import store as store_module
-from tiflow.meta.store import Store
+from tiflow.meta import writer as store_module
 from tiflow.meta.tables import open_engine
-from tiflow.sched.commands import AddGroup, CloseGroups, Place, PlaceTasks, SubmitJob
-from tiflow.sched.prune import prunable
+from tiflow.meta.writer import Store
+from tiflow.sched.apply.prune import prunable
+from tiflow.sched.state.commands import AddGroup, CloseGroups, Place, PlaceTasks, SubmitJob
 from tiflow.spec.model import Call, Command, GroupSpec, JobSpec
 
 

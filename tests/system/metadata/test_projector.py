@@ -16,8 +16,8 @@ from tests.system.metadata.conftest import CLUSTER, State, create_database, hist
 from tiflow.errors import InvalidArgument
 from tiflow.meta.projector import Projector, Source
 from tiflow.meta.records import Batch, JobRow
-from tiflow.meta.store import ForeignCluster, Position, Store
 from tiflow.meta.tables import JOB_CHECKPOINTS, JOBS, PROJECTION, open_engine
+from tiflow.meta.writer import ForeignCluster, Position, Store
 
 WITHIN_S = 30.0
 

@@ -13,8 +13,8 @@ from tests.system.metadata.conftest import CLUSTER, State
 from tests.system.metadata.test_projector import in_database, projector_of, running, until
 from tiflow.errors import InvalidArgument
 from tiflow.meta import schema
-from tiflow.meta.store import Position, Store
 from tiflow.meta.tables import METADATA, open_engine
+from tiflow.meta.writer import Position, Store
 
 OLD_JOB = {
     "uid": 7,

@@ -13,10 +13,10 @@ from tests.system.metadata.conftest import CLUSTER, State, drop_tables
 from tests.system.metadata.test_projector import in_database, projector_of, running, until
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import place, start, submit
-from tiflow.clock import SystemClock
+from tiflow.base.clock import SystemClock
 from tiflow.errors import FailedPrecondition, Unavailable
-from tiflow.master.archive import DatabaseArchive
-from tiflow.master.checkpoints import CheckpointService
+from tiflow.master.archive.archive import DatabaseArchive
+from tiflow.master.archive.database_checkpoints import CheckpointService
 from tiflow.meta.checkpoints import Checkpoints, DatabaseReverted, ForeignDatabase, Holder, Write
 from tiflow.meta.tables import METADATA, PROJECTION, open_engine
 

@@ -9,12 +9,12 @@ from tests.system.metadata.conftest import State
 from tests.system.metadata.test_history import write
 from tests.system.metadata.test_projector import in_database
 from tiflow.errors import FailedPrecondition
-from tiflow.master import takeover
+from tiflow.master.archive import takeover
 from tiflow.meta.checkpoints import Checkpoints, ForeignDatabase, Holder, Write
 from tiflow.meta.moving import Source
 from tiflow.meta.tables import JOB_FENCES, open_engine
 from tiflow.meta.takeover import adopt, find, foreign_jobs
-from tiflow.sched.commands import RestoreJob
+from tiflow.sched.state.commands import RestoreJob
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

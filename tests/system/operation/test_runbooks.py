@@ -6,11 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.support.cluster import Cluster, eventually
-from tiflow.master.storage import backup_file
-from tiflow.sched.commands import FORMAT
+from tiflow.master.archive import backup
+from tiflow.sched.state.commands import FORMAT
 from tiflow.security.files import AUTH_REQUIRED
 
-NEWER = f"import tiflow.sched.commands as commands; commands.FORMAT = {FORMAT + 1}"
+NEWER = f"import tiflow.sched.state.commands as commands; commands.FORMAT = {FORMAT + 1}"
 KEPT = list(range(30))
 
 
@@ -129,7 +129,7 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
         cluster.wait_leader()
 
     def restore() -> None:
-        backup_file.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
+        backup.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
         (master / AUTH_REQUIRED).touch()
 
     saved = run("saved", 1)

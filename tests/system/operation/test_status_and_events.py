@@ -80,8 +80,8 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
         shows(f"{command} --stale", 0, f"no leader; last known state, from {last}, as of", text)
     for name, value in cluster.client_environment().items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("tiflow.rpc.channel.SLOW_S", 0.0)
-    monkeypatch.setattr("tiflow.rpc.channel.TIMEOUT_S", 0.5 * SLOWDOWN)
+    monkeypatch.setattr("tiflow.rpc.to_masters.SLOW_S", 0.0)
+    monkeypatch.setattr("tiflow.rpc.to_masters.TIMEOUT_S", 0.5 * SLOWDOWN)
     assert main(["job", "list"]) == 7
     waits, error = capfd.readouterr().err.splitlines()[-2:]
     assert waits.startswith("waiting for a leader: no quorum")
@@ -110,7 +110,7 @@ def test_each_outage_is_named_and_no_event_is_lost(new_cluster, popen, tmp_path:
 
 
 def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Cluster]):
-    patch = "import tiflow.master.event_log as log; log.KEPT_MAX, log.BATCH_MAX = 4, 3"
+    patch = "import tiflow.master.events.event_log as log; log.KEPT_MAX, log.BATCH_MAX = 4, 3"
     client = new_cluster(masters=1, executors=0, patches={"m1": patch}).client()
     behind = EventReader(client._masters, "", 0)
     assert list(behind.read(follow=False)) == []
@@ -121,7 +121,7 @@ def test_a_reader_learns_that_events_are_missing(new_cluster: Callable[..., Clus
 
 
 def test_without_a_master_the_default_address_suggests_tiflow_dev(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.rpc.channel.DEFAULT_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr("tiflow.rpc.to_masters.DEFAULT_ADDRESS", "127.0.0.1:1")
     for address in ("127.0.0.1:1", "127.0.0.1:2"):
         with tiflow.Client(address, timeout_s=0.1) as client, pytest.raises(tiflow.Unavailable) as error:
             next(client.cluster_events(follow=True))

@@ -16,10 +16,11 @@ AT_MASTER = "--master-addrs ${ip0}:10240"
 IMPOSTOR = """
 import os, sys
 from tiflow.errors import TiflowError
-from tiflow.rpc import api, channel, tls
+from tiflow.rpc import api, to_masters
+from tiflow.security import tls
 master, peer = sys.argv[1:]
 try:
-    masters = channel.MasterChannel([master], tls=tls.trust_on_first_use([master]), anonymous=True)
+    masters = to_masters.MasterChannel([master], tls=tls.trust_on_first_use([master]), anonymous=True)
     print(masters.call(api.AdmitMaster(peer, os.urandom(32))).authority_key)
 except TiflowError as error:
     print(error)

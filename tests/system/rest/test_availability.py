@@ -7,9 +7,9 @@ import pytest
 from tests.api.test_rest import BODIES, EACH
 from tests.support.cluster import eventually
 from tests.support.rest import WAITS, Http
-from tiflow.rpc import certificates
-from tiflow.rpc.tls import Tls
+from tiflow.security import certificates
 from tiflow.security.principal import UNVERIFIED, Principal
+from tiflow.security.tls import Tls
 
 
 @pytest.mark.parametrize("tls", [False, True])

@@ -13,16 +13,16 @@ import pytest
 from bench.web.relay import growth_mb
 from tests.support.cluster import Cluster, eventually
 from tiflow.errors import InvalidArgument, Unavailable
-from tiflow.master.storage import backup_file
+from tiflow.master.archive import backup as backup_file
 from tiflow.rpc import api
-from tiflow.rpc.executor_reads import REPLIES, call_executor
+from tiflow.rpc.executor_calls import REPLIES, call_executor
 
 SSE = {"accept": "text/event-stream"}
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    patches = {"m1": "from tiflow.master import read_relay; read_relay.STREAMS_MAX = 2"}
+    patches = {"m1": "from tiflow.master.api import read_relay; read_relay.STREAMS_MAX = 2"}
     with Cluster(masters=1, executors=1, patches=patches, master_config={"metadata": {"retention": "1s"}}) as one:
         yield one
 
@@ -79,7 +79,7 @@ def test_a_reader_that_pauses_does_not_fill_the_memory_of_the_master(cluster):
 
 
 def test_a_client_that_reaches_the_executor_reads_directly(cluster, monkeypatch):
-    monkeypatch.setattr("tiflow.rpc.executor_routes.PROBE_WAIT_S", 30)
+    monkeypatch.setattr("tiflow.rpc.to_executors.PROBE_WAIT_S", 30)
     monkeypatch.delattr(api, "ReadExecutor")
     assert [result.value for result in cluster.client().run_python("builtins:bytes", [999]).results()] == [bytes(999)]
 

@@ -9,9 +9,9 @@ import pytest
 
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.system.security.target import TIMEOUT_S, Target
-from tiflow.rpc import certificates
-from tiflow.rpc.tls import Tls
+from tiflow.security import certificates
 from tiflow.security.principal import Principal
+from tiflow.security.tls import Tls
 
 TIMINGS = {
     "keepalive-ttl": f"{5 * SLOWDOWN}s",

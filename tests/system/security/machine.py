@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import tiflow
-from tiflow.exec import confinement
-from tiflow.exec.sandbox import linux, namespaces, policy
+from tiflow.exec.boxes import confinement
+from tiflow.exec.linux import syscalls
+from tiflow.exec.sandbox import namespaces, policy
 
 ORDINARY_UID = 61_234
 FOUR_CAPABILITIES = (0, 5, 6, 7)  #: CHOWN, KILL, SETGID, SETUID
@@ -21,11 +22,11 @@ def enter(user: str, **lacks: Any) -> None:
         os.setgroups([])
         os.setresgid(*[ORDINARY_UID] * 3)
         os.setresuid(*[ORDINARY_UID] * 3)
-        linux.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
+        syscalls.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
     elif user == "container":
         for bit in set(range(64)) - {*FOUR_CAPABILITIES}:
-            linux.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
-        linux.keep_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))
+            syscalls.prctl(_PR_CAPBSET_DROP, bit, 0, 0, 0)
+        syscalls.keep_capabilities(sum(1 << bit for bit in FOUR_CAPABILITIES))
 
     def measure(*, changes_user: bool) -> policy.Kernel:
         real = policy.measure(changes_user=changes_user)

@@ -14,7 +14,7 @@ SOFT_FILES, HARD_FILES = 256, 1_024
 
 
 def install(path: str, interval_s: float = 0.003) -> None:
-    from tiflow import eventloop
+    from tiflow.daemon import eventloop
 
     resource.setrlimit(resource.RLIMIT_NOFILE, (SOFT_FILES, HARD_FILES))
     Path(path).write_bytes(bytes(SECONDS.size))

@@ -10,9 +10,10 @@ import grpc
 from tests.support.cluster import SLOWDOWN, Cluster
 from tests.support.principals import named
 from tests.system.security import probe
-from tiflow.rpc import api, certificates
-from tiflow.rpc.tls import Tls, open_channel
+from tiflow.rpc import api
+from tiflow.security import certificates
 from tiflow.security.rights import RIGHTS, Right
+from tiflow.security.tls import Tls, open_channel
 
 STEP_S_MAX = 0.02 * SLOWDOWN
 TIMEOUT_S = 20 * SLOWDOWN

@@ -18,9 +18,10 @@ from tests.support.cluster import eventually
 from tests.system.security.probe import HARD_FILES
 from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.raft import raft_pb2
-from tiflow.rpc import api, guest
+from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.tls import open_channel
+from tiflow.security import guest
+from tiflow.security.tls import open_channel
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Python, Selector
 

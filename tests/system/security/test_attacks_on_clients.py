@@ -23,7 +23,7 @@ def fail(text):
     raise ValueError(text)
 
 def point_to(location):
-    from tiflow.exec.results import Keeper, KeptResult
+    from tiflow.exec.data.results import Keeper, KeptResult
     Keeper.keep = lambda *_: KeptResult(*location)
     return bytes(1_000)
 """

@@ -14,8 +14,8 @@ from tests.support.cluster import Cluster
 from tests.support.principals import named
 from tests.system.security.test_rights import Callers
 from tiflow.rpc import api
-from tiflow.rpc.executor_reads import holder_call
-from tiflow.rpc.tls import open_channel
+from tiflow.rpc.executor_calls import holder_call
+from tiflow.security.tls import open_channel
 from tiflow.spec.blobs import Part, Route
 from tiflow.spec.model import Blob
 

@@ -19,12 +19,12 @@ from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refuse
 from tiflow.errors import PermissionDenied
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.callers import UPLOADS_MAX
-from tiflow.rpc.executor_reads import TICKET
+from tiflow.rpc.executor_calls import TICKET
+from tiflow.rpc.server import UPLOADS_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import Tls, open_channel
 from tiflow.security.principal import UNVERIFIED, Principal
 from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
+from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.job_file import parse_job
 
 pytestmark = pytest.mark.tier(1)

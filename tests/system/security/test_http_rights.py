@@ -17,10 +17,10 @@ from tests.support.ports import free_port
 from tests.support.principals import named
 from tests.support.rest import WAITS
 from tests.system.security.test_rights import Callers
-from tiflow.rpc import certificates
-from tiflow.rpc.tls import Tls
+from tiflow.security import certificates
 from tiflow.security.principal import ROLES, UNVERIFIED, Principal
 from tiflow.security.rights import RIGHTS
+from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
 
 pytestmark = pytest.mark.tier(1)

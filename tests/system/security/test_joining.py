@@ -14,10 +14,11 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.ports import free_port
 from tests.support.principals import named
-from tiflow.rpc import api, certificates
-from tiflow.rpc.certificates import public_key_of
-from tiflow.rpc.channel import MasterChannel
-from tiflow.rpc.tls import Tls
+from tiflow.rpc import api
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.security import certificates
+from tiflow.security.certificates import public_key_of
+from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
 
 

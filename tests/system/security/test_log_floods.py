@@ -11,10 +11,10 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.principals import named
+from tiflow.base.values import parse_address
 from tiflow.raft import raft_pb2, raft_pb2_grpc
-from tiflow.rpc import certificates
-from tiflow.rpc.tls import Tls, open_channel
-from tiflow.values import parse_address
+from tiflow.security import certificates
+from tiflow.security.tls import Tls, open_channel
 
 
 def send_garbage(address: str, context: ssl.SSLContext | None) -> None:

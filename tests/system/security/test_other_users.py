@@ -15,7 +15,7 @@ import pytest
 import tiflow
 from tests.support.cluster import eventually
 from tests.system.security.test_rights import FORGED, PATHS
-from tiflow.rpc.local import LocalKey
+from tiflow.security.local_key import LocalKey
 from tiflow.security.tokens import saved_token_path
 
 

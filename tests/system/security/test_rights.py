@@ -17,11 +17,12 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import named
 from tiflow.raft import raft_pb2
-from tiflow.rpc import api, certificates, tiflow_pb2
-from tiflow.rpc.callers import FORWARDED, ON_BEHALF
-from tiflow.rpc.tls import Tls, open_channel
+from tiflow.rpc import api, tiflow_pb2
+from tiflow.rpc.server import FORWARDED, ON_BEHALF
+from tiflow.security import certificates
 from tiflow.security.principal import ROLES, UNVERIFIED, Principal
 from tiflow.security.rights import RIGHTS
+from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
@@ -91,7 +92,7 @@ class Callers:
 @pytest.fixture(scope="module")
 def callers() -> Iterator[Callers]:
     config = {"metadata": {"retention": "0s"}, "security": {"project-share": 0.005}}
-    patch = "from tiflow.master import job_list; job_list.SEARCHED_MAX = 2\n"
+    patch = "from tiflow.master.api import job_list; job_list.SEARCHED_MAX = 2\n"
     patch += "from tiflow.rpc import floods; floods.REFUSALS_MAX = 10**9"  # to try all methods looks like a flood
     patches = dict.fromkeys(("m1", "m2", "m3"), patch)
     with (
@@ -299,13 +300,13 @@ def test_a_revocation_ends_open_streams(callers: Callers):
 
 HOLD_CALLS = """
 import asyncio, pathlib
-from tiflow.master.access import limits
-limits.SUBMISSIONS_PER_S = 0.1  # so each submission waits
+from tiflow.master.auth import rate_limits
+rate_limits.SUBMISSIONS_PER_S = 0.1  # so each submission waits
 async def wait(*_):
     (held := pathlib.Path({path!r})).touch()
     while held.exists():
         await asyncio.sleep(0.02)
-limits.Allowance._wait = wait
+rate_limits.Allowance._wait = wait
 """
 
 

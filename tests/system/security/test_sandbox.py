@@ -26,14 +26,13 @@ from tests.support.ports import free_port
 from tests.system.security import in_a_box, machine
 from tests.unit.exec.conftest import Executor, alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
-from tiflow.exec import capacity
-from tiflow.exec.sandbox import linux
+from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.sandbox.policy import PROMISES
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.spec.model import Command, Limits
 
-pytestmark = pytest.mark.skipif(not linux.capabilities() >> linux.CAP_SYS_ADMIN & 1, reason="needs root")
+pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
 
 WAIT_S = 30 * SLOWDOWN
 START = """

@@ -19,11 +19,12 @@ from tiflow.errors import PermissionDenied, Unavailable
 from tiflow.raft import raft_pb2 as raft
 from tiflow.raft import raft_pb2_grpc
 from tiflow.raft.handshake import PROTOCOL
-from tiflow.rpc import api, certificates
-from tiflow.rpc.callers import FORWARDED, ON_BEHALF, USER
-from tiflow.rpc.tls import Tls, open_channel
-from tiflow.sched.commands import FORMAT
+from tiflow.rpc import api
+from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
+from tiflow.sched.state.commands import FORMAT
+from tiflow.security import certificates
 from tiflow.security.principal import Principal
+from tiflow.security.tls import Tls, open_channel
 
 PRINT = ["/bin/echo", "{index}"]
 
@@ -154,7 +155,7 @@ def test_peers_and_clients_report_a_master_that_has_the_certificate_of_an_execut
     cluster.kill("m3")
     certificates.issue(cluster.certificates, Principal("executor", "m3"), ["127.0.0.1"], days=1)
     # a master checks its own certificate when it starts, and would exit
-    cluster.patch("m3", "from tiflow.rpc.tls import Tls; Tls.check_process = lambda self, *_: self.own()[1]")
+    cluster.patch("m3", "from tiflow.security.tls import Tls; Tls.check_process = lambda self, *_: self.own()[1]")
     cluster.restart("m3")
     m3 = cluster.addresses["m3"]
     reason = f"the certificate of {m3} is not that of a master"

@@ -12,14 +12,14 @@ import pytest
 from tests.support.cluster import Cluster, eventually
 from tiflow.client.client import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
-from tiflow.master.storage import backup_file
+from tiflow.master.archive import backup
 from tiflow.rpc import api
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 #: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
 PATCH = """
-import os, msgspec, tiflow.master.archive as archive, tiflow.master.leader as leader
-import tiflow.meta.records as records, tiflow.sched.prune as prune
+import os, msgspec, tiflow.master.archive.archive as archive, tiflow.master.leader.term as leader
+import tiflow.meta.records as records, tiflow.sched.apply.prune as prune
 due = archive.Archive._due
 archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None
 archive.PRUNE_INTERVAL_S = archive.PINNED_S = 0.1
@@ -89,7 +89,7 @@ def test_clients_see_no_difference(new_cluster: Callable[..., Cluster], request:
         client.retry("good")
     assert client.cluster_status().archived == 5
     cluster.cli("cluster", "backup", str(cluster.directory / "backup"), check=True)
-    restored, archived = backup_file.verify(cluster.directory / "backup", cluster.directory / "restored")
+    restored, archived = backup.verify(cluster.directory / "backup", cluster.directory / "restored")
     assert sum(restored.state.job_counts().values()) == 1 + archived
 
     mended.touch()

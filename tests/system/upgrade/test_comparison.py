@@ -7,12 +7,12 @@ import pytest
 from tests.support.cluster import Cluster, eventually
 from tests.system.upgrade.releases import lead
 from tiflow.errors import NotFound, OutcomeUnknown
-from tiflow.master.comparison import Difference, compare
+from tiflow.master.replica.comparison import Difference, compare
 
-OFTEN = "import tiflow.master.leader as leader; leader.MARK_EVERY_S = 0.5\n"
+OFTEN = "import tiflow.master.leader.term as leader; leader.MARK_EVERY_S = 0.5\n"
 KEEPS = """
-import tiflow.sched.machine as machine
-from tiflow.sched.commands import DeleteJob
+import tiflow.sched.apply.machine as machine
+from tiflow.sched.state.commands import DeleteJob
 machine.HANDLERS[DeleteJob] = lambda draft, command: None
 """
 #: this master does not delete the job either, and has another counter

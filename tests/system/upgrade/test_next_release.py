@@ -9,10 +9,10 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.system.upgrade.releases import changed, cli, lead, patch
-from tiflow.sched.machine import Machine, UnreadableEntry
+from tiflow.sched.apply.machine import Machine, UnreadableEntry
 
 NEXT = (
-    ("sched/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
+    ("sched/state/commands.py", r"^FORMAT: Final = (\d+)", "FORMAT: Final = 99"),
     ("spec/model.py", r"^GROUPS_PER_JOB_MAX = .*", "GROUPS_PER_JOB_MAX = 1_000"),
     ("spec/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
@@ -24,16 +24,16 @@ NEXT = (
 #: edits so that handlers set a field of the state that this release does not have
 STATE = (
     (
-        "sched/model.py",
+        "sched/state/model.py",
         r"^    spec_bytes: int = 0\b",
         "    seen: Annotated[int, Since(99)] = 0\n    spec_bytes: int = 0",
     ),
-    ("sched/jobs.py", r"^        spec_bytes=spec_bytes,", "        spec_bytes=spec_bytes,\n        seen=7,"),
+    ("sched/apply/jobs.py", r"^        spec_bytes=spec_bytes,", "        spec_bytes=spec_bytes,\n        seen=7,"),
 )
 APPLY = """
 import sys
-from tiflow.sched.commands import Entry, SetFormat, SubmitJob, encode_entry
-from tiflow.sched.machine import Machine
+from tiflow.sched.state.commands import Entry, SetFormat, SubmitJob, encode_entry
+from tiflow.sched.apply.machine import Machine
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 machine = Machine()
 for format, id in ((1, "a"), (99, "b"))[: int(sys.argv[1])]:

@@ -24,20 +24,20 @@ from tests.system.upgrade.releases import lead, patch, previous
 from tests.unit.golden.test_sched_log import Recorder
 from tiflow.meta import schema
 from tiflow.meta.tables import open_engine
-from tiflow.rpc import certificates
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.rpc.tls import Tls, open_channel
-from tiflow.sched.commands import FORMAT
+from tiflow.sched.state.commands import FORMAT
+from tiflow.security import certificates
 from tiflow.security.principal import UNVERIFIED, Principal
+from tiflow.security.tls import Tls, open_channel
 
-OFTEN = "import tiflow.master.leader as leader; leader.MARK_EVERY_S = 0.5"
+OFTEN = "import tiflow.master.leader.term as leader; leader.MARK_EVERY_S = 0.5"
 HOUR_MS = 3_600_000
-LATER = "from tiflow.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
+LATER = "from tiflow.base.clock import SystemClock as C; now = C.now_ms; C.now_ms = lambda self: now(self) + {ms}"
 APPLY = """
 import sys
-from tiflow.sched.commands import FORMAT
-from tiflow.sched.machine import Machine
+from tiflow.sched.state.commands import FORMAT
+from tiflow.sched.apply.machine import Machine
 machine, data = Machine(), sys.stdin.buffer.read()
 while data:
     stop = 4 + int.from_bytes(data[:4], "big")

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from tiflow import __version__
+from tiflow.base.terminal import size
 from tiflow.cli.main import COMMANDS, cli, main
 from tiflow.cli.output import span
 from tiflow.cli.tasks import Task
@@ -18,7 +19,6 @@ from tiflow.client.progress import Rate, counts
 from tiflow.errors import NotFound
 from tiflow.spec.health import diagnose
 from tiflow.spec.views import GroupProgress, JobInfo, MasterInfo
-from tiflow.terminal import size
 
 Run = Callable[..., tuple[int, str, str]]
 

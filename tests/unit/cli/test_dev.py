@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from tiflow import Client
+from tiflow.base.values import parse_address
 from tiflow.cli import dev
 from tiflow.cli.dev import Cluster, _plan
 from tiflow.cli.main import main
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import write_file
-from tiflow.values import parse_address
 
 
 def test_ports_follow_from_the_base(tmp_path: Path):

@@ -12,8 +12,8 @@ from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
 from tiflow.config.master import MasterConfig
-from tiflow.master.hosts import HostService
-from tiflow.metrics import Histogram
+from tiflow.daemon.metrics import Histogram
+from tiflow.master.api.hosts import HostService
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 from tiflow.spec.masking import masked, masked_text
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo, MetadataInfo, PeerInfo
@@ -148,7 +148,7 @@ def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
 
     monkeypatch.setattr(service, "_ask_executor", answer)
     monkeypatch.setattr(facts, "ask", lambda _, to, request: asyncio.run(service.inspect_executors(request, None)))
-    monkeypatch.setattr("tiflow.master.hosts.REUSE_S", float("inf"))
+    monkeypatch.setattr("tiflow.master.api.hosts.REUSE_S", float("inf"))
     for found in (Facts(), Facts()):
         facts._ask_executors(None, found)
         assert [one.name for one in found.executor_hosts] == asked == list(executors)

@@ -7,7 +7,7 @@ import pytest
 
 from tiflow.cli.job_file import load
 from tiflow.errors import InvalidArgument
-from tiflow.exec import logs
+from tiflow.exec.data import logs
 
 GROUPS = '[[group]]\nname = "a"\nargv = ["true"]\nitems = [1]\n[[group]]\nname = "b"\nargv = ["true"]\n'
 

@@ -30,7 +30,7 @@ from tiflow.errors import (
 )
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.executor_reads import why_no_output
+from tiflow.rpc.executor_calls import why_no_output
 from tiflow.rpc.status import trailing_metadata
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, Limits, RetryPolicy, Selector
 from tiflow.spec.python import calls, last_resort, running, versions
@@ -342,7 +342,7 @@ class VirtualTime:
 def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
     """Only the pauses between the attempts of a call count toward its timeout."""
     clock = VirtualTime()
-    monkeypatch.setattr("tiflow.rpc.channel.time", clock)
+    monkeypatch.setattr("tiflow.rpc.to_masters.time", clock)
     return clock
 
 

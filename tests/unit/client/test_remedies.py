@@ -9,7 +9,7 @@ from tiflow.client import inputs, options, progress, working_dir
 from tiflow.client.package_files import read_package_files
 from tiflow.client.pool_output import ShownOutput
 from tiflow.errors import InvalidArgument
-from tiflow.exec.envs.build import _reason
+from tiflow.exec.prepare.envs.build import _reason
 from tiflow.spec.env_option import parse_env
 from tiflow.spec.model import Command
 

@@ -16,9 +16,9 @@ import pytest
 from tiflow.client import working_dir
 from tiflow.client.sent_files import ship_files
 from tiflow.errors import InvalidArgument, NoSpace
-from tiflow.exec import unpacking
-from tiflow.exec.actions import Assignment
-from tiflow.exec.task_files import TaskFiles
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.data import unpacking
+from tiflow.exec.prepare.task_files import TaskFiles
 from tiflow.spec import packs
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Attachment, Blob, Command, Files, GroupSpec, Python, Work

@@ -22,7 +22,7 @@ from tests.support.hanging import HangingShare, hanging_share
 from tests.support.leftovers import remove_cgroup
 from tests.support.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
-from tiflow.exec.boxes import Boxes
+from tiflow.exec.boxes.pool import Boxes
 from tiflow.exec.sandbox.policy import Policy
 
 #: for tests in which one task times out, while others must have enough time
@@ -47,8 +47,8 @@ import io, os, resource, shutil, signal, subprocess, sys, time
 def same(x): return x
 def scribble(garbage):  # into the memory that its worker shares with the agent
     import gc
-    from tiflow.exec import worker
-    (own,) = (one for one in gc.get_objects() if type(one) is worker.Worker)
+    from tiflow.exec.worker import main
+    (own,) = (one for one in gc.get_objects() if type(one) is main.Worker)
     for word, value in garbage: own._words[word] = value
     print("written"); sys.stdout.flush()
     own._sock.send(b".")

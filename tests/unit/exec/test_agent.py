@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw, msgpack
 
-from tiflow.exec.actions import Assignment, Kill, KillAll, Run, Skip, Terminate
-from tiflow.exec.agent import Agent
-from tiflow.exec.outbox import Report
+from tiflow.exec.agent.actions import Assignment, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.agent.outbox import Report
 from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, GroupSpec, Python
 
 PYTHON = Python("m:f")

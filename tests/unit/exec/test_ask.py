@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec.worker import LENGTH
+from tiflow.exec.worker.main import LENGTH
 
 SCRIPT = """
 import mmap, sys
-from tiflow.exec import worker
-process = worker.Worker(int(sys.argv[1]), mmap.mmap(-1, worker.SHARED_BYTES), worker.Settings(sys.argv[2], 1, 1))
+from tiflow.exec.worker import main
+process = main.Worker(int(sys.argv[1]), mmap.mmap(-1, main.SHARED_BYTES), main.Settings(sys.argv[2], 1, 1))
 try:
     process.ask(b"request")
 finally:

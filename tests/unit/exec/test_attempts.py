@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack
 
-from tiflow.exec.actions import Assignment, EndedAttempt
-from tiflow.exec.attempts import AttemptStore
-from tiflow.exec.last_line import LastLine
+from tiflow.exec.agent.actions import Assignment, EndedAttempt
+from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.last_line import LastLine
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command, GroupSpec
 

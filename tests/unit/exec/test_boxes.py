@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.exec.conftest import boxes_in
 from tests.unit.exec.fake_leader import eventually
-from tiflow.exec import boxes as boxes_module
+from tiflow.exec.boxes import pool as boxes_module
 
 
 async def test_a_box_that_is_as_new_is_used_again(tmp_path: Path):

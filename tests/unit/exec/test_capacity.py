@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tiflow.exec import capacity
+from tiflow.exec.linux import capacity
 
 MIB = 1 << 20
 CORES = 1_000 * len(os.sched_getaffinity(0))

@@ -13,10 +13,10 @@ from msgspec import msgpack
 from tests.unit.exec.conftest import alive
 from tests.unit.exec.fake_leader import command, eventually, python
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.exec import capacity, cgroups
-from tiflow.exec.cgroups import Unusable, set_up
-from tiflow.exec.verdicts import describe_end
-from tiflow.exec.worker_resources import apply_limits
+from tiflow.exec.linux import capacity, cgroups
+from tiflow.exec.linux.cgroups import Unusable, set_up
+from tiflow.exec.linux.verdicts import describe_end
+from tiflow.exec.worker.resources import apply_limits
 from tiflow.spec.model import Limits
 
 MIB = 1 << 20

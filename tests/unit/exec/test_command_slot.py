@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.unit.exec.conftest import boxes_in
-from tiflow.exec import command_slot
-from tiflow.exec.actions import Assignment, Run
-from tiflow.exec.command_slot import CommandSlot
+from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.run import commands
+from tiflow.exec.run.commands import CommandSlot
 from tiflow.spec.model import Command, GroupSpec
 
 
@@ -51,7 +51,7 @@ async def test_a_process_that_was_not_killed_and_keeps_writing_delays_nothing(
         return read(fd, size)
 
     os.write(command.child_fds[0], b"last output")
-    monkeypatch.setattr(command_slot.os, "read", refill_and_read)
+    monkeypatch.setattr(commands.os, "read", refill_and_read)
 
     command.close()
 

@@ -14,7 +14,8 @@ from msgspec import msgpack
 from tests.support.cluster import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
 from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
-from tiflow.exec import journal, worker
+from tiflow.exec.reports import journal
+from tiflow.exec.worker import main
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import Command
 
@@ -157,7 +158,7 @@ def has_ends(guardian: int) -> bool:
         with suppress(FileNotFoundError):
             if "memfd:tiflow-worker" in os.readlink(fd):
                 with fd.open("rb") as memory:
-                    if memoryview(memory.read(worker.ENDS_AT)).cast("Q")[worker.FILLED]:
+                    if memoryview(memory.read(main.ENDS_AT)).cast("Q")[main.FILLED]:
                         return True
     return False
 

@@ -12,7 +12,7 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import alive
 from tests.unit.exec.fake_leader import command, eventually, python, reported_tasks
-from tiflow.exec import journal
+from tiflow.exec.reports import journal
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 

@@ -12,10 +12,13 @@ from contextlib import closing
 import pytest
 from msgspec.structs import asdict
 
-from tiflow import eventloop
-from tiflow.exec import guardian, guardian_protocol, procs, program, salvage
-from tiflow.exec.guardian_client import GuardianClient
-from tiflow.exec.guardian_protocol import Message
+from tiflow.daemon import eventloop
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.guardian import main as guardian
+from tiflow.exec.guardian import program
+from tiflow.exec.linux import guardian_protocol, procs
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.reports import salvage
 from tiflow.exec.sandbox.entry import Sandbox
 from tiflow.exec.sandbox.policy import Policy
 from tiflow.spec.model import Limits

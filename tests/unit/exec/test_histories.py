@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tiflow import shared_store
+from tiflow.base import shared_store
 from tiflow.errors import FailedPrecondition
-from tiflow.exec import keeping, layout, outputs
-from tiflow.exec.histories import Histories, Lineage
+from tiflow.exec.data import keeping, layout, outputs
+from tiflow.exec.data.lineage import Histories, Lineage
 
 A: Lineage = (("a", 0),)
 EARLY, LATE = (*A, ("early", 10)), (*A, ("late", 20))

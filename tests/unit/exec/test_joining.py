@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.principals import named
 from tiflow.config.executor import ExecutorConfig
-from tiflow.exec import joining
-from tiflow.rpc import certificates
+from tiflow.exec.net import joining
+from tiflow.security import certificates
 
 
 def test_an_executor_waits_while_its_certificate_seems_expired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -3,9 +3,9 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.exec import journal
-from tiflow.exec.journal import Journal
-from tiflow.exec.outbox import Outbox, Report
+from tiflow.exec.agent.outbox import Outbox, Report
+from tiflow.exec.reports import journal
+from tiflow.exec.reports.journal import Journal
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import KeptResult
 

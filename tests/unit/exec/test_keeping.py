@@ -13,12 +13,14 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import boxes_in
 from tests.unit.exec.fake_leader import eventually
-from tiflow.exec import keeping, layout, outputs, salvage, worker
-from tiflow.exec.actions import Assignment, Run
-from tiflow.exec.agent import Agent
-from tiflow.exec.results import Keeper
-from tiflow.exec.runner import Runner
-from tiflow.files import memory_file
+from tiflow.base.files import memory_file
+from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.data import keeping, layout, outputs
+from tiflow.exec.data.results import Keeper
+from tiflow.exec.reports import salvage
+from tiflow.exec.run.runner import Runner
+from tiflow.exec.worker import main
 from tiflow.spec.model import GroupSpec, Python
 
 LARGE = bytes(100_000)
@@ -27,18 +29,18 @@ RUN = Run(0, 1, Assignment(5, "j", 7, GroupSpec("g", Python("a:b"), outputs=("*"
 FIRST = keeping.task_of(RUN, 3)
 
 
-def finish(box: str, index: int) -> worker.End:
+def finish(box: str, index: int) -> main.End:
     """Leave a file and a large result in a box, as a worker process does."""
     os.makedirs(files := layout.new_files(box, index, 1))
     Path(files, "out").write_text(str(index))
-    return worker.End(Keeper(box, 1 << 20).keep(7, "g", index, 1, LARGE), 1)
+    return main.End(Keeper(box, 1 << 20).keep(7, "g", index, 1, LARGE), 1)
 
 
-def write(memory_fd: int, ends: list[worker.End], words: dict[int, int]) -> None:
+def write(memory_fd: int, ends: list[main.End], words: dict[int, int]) -> None:
     data = b"".join(map(msgpack.encode, ends))
-    with mmap.mmap(memory_fd, worker.SHARED_BYTES) as memory, memoryview(memory).cast("Q") as view:
-        memory[worker.ENDS_AT : worker.ENDS_AT + len(data)] = data
-        for word, value in ({worker.FILLED: len(ends) << 32 | len(data)} | words).items():
+    with mmap.mmap(memory_fd, main.SHARED_BYTES) as memory, memoryview(memory).cast("Q") as view:
+        memory[main.ENDS_AT : main.ENDS_AT + len(data)] = data
+        for word, value in ({main.FILLED: len(ends) << 32 | len(data)} | words).items():
             view[word] = value
 
 
@@ -57,14 +59,14 @@ def box(tmp_path: Path) -> str:
 @pytest.fixture
 def memory() -> Iterator[int]:
     fd = memory_file("test")
-    os.ftruncate(fd, worker.SHARED_BYTES)
+    os.ftruncate(fd, main.SHARED_BYTES)
     yield fd
     os.close(fd)
 
 
 def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, box: str, memory: int):
     ends = [finish(box, 3), finish(box, 4)]
-    write(memory, ends, {worker.PLACEMENT: 5, worker.START: 3})
+    write(memory, ends, {main.PLACEMENT: 5, main.START: 3})
     keeping.keep_ends(box, FIRST, ends[:1], has_outputs=True)
     keeping.keep_files(box, FIRST._replace(number=4))
 
@@ -80,7 +82,7 @@ def test_a_task_cannot_report_for_tasks_outside_of_its_batch(
     tmp_path: Path, box: str, memory: int, placement: int, start: int, count: int
 ):
     ends = [finish(box, index) for index in range(start, start + count)]
-    write(memory, ends, {worker.PLACEMENT: placement, worker.START: start})
+    write(memory, ends, {main.PLACEMENT: placement, main.START: start})
 
     assert salvage.reports(memory, box) == []
     assert os.listdir(tmp_path) == ["work"]
@@ -119,13 +121,13 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     agent.succeeded.return_value = agent.worker_died.return_value = []
     guardian.start_worker.side_effect = lambda token, box, fds, **_: memories.append(os.dup(fds[1]))
     guardian.run_helper.side_effect = lambda box, function, *arguments: asyncio.to_thread(outputs.collect, *arguments)
-    runner = Runner(agent, guardian, Mock(), worker.Settings(str(tmp_path), 1, 1), Mock(), boxes_in(tmp_path))
+    runner = Runner(agent, guardian, Mock(), main.Settings(str(tmp_path), 1, 1), Mock(), boxes_in(tmp_path))
     monkeypatch.setattr(runner, "do", lambda actions: None)
     runner._workers.start(RUN, {})
     process = runner._workers.busy[0]
     os.mkdir(process.box.work_dir)
     end = finish(process.box.path, 3)
-    write(memories[0], [end], {worker.POSITION: RUN.number << 32 | 3})
+    write(memories[0], [end], {main.POSITION: RUN.number << 32 | 3})
     os.close(memories[0])
 
     runner._child_ended({"op": "exit", "token": process.token, "status": 9})

@@ -7,8 +7,8 @@ import time
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.exec import logs
-from tiflow.exec.logs import BoundedLog, LogReader
+from tiflow.exec.data import logs
+from tiflow.exec.data.logs import BoundedLog, LogReader
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
 

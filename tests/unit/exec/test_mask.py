@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiflow.exec.mask import Mask
+from tiflow.exec.agent.mask import Mask
 
 NAMES = {"A": "p/x", "B": "p/y"}
 

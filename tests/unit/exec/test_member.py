@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from tiflow.exec import member_protocol
-from tiflow.exec.member import _Process
-from tiflow.exec.results import Keeper
+from tiflow.exec.data.results import Keeper
+from tiflow.exec.worker import member_protocol
+from tiflow.exec.worker.member import _Process
 from tiflow.framework.port import STATUS_BYTES_MAX, About, Envelope, WorkerRow
 
 
@@ -54,7 +54,7 @@ async def test_a_job_master_starts_with_the_rows_of_all_its_workers():
 
 QUIET = """
 import sys, logging
-from tiflow.exec import member, member_log
+from tiflow.exec.worker import member, member_log
 member_log.prepare()
 log = member_log.MemberLog(job="j", task="w", attempt=2)
 log.debug("call_retried", reason="unavailable")

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tiflow import eventloop
+from tiflow.daemon import eventloop
 from tiflow.errors import FailedPrecondition, Internal, OutcomeUnknown, Unavailable
-from tiflow.exec import member_protocol as protocol
-from tiflow.exec.member_protocol import Link
+from tiflow.exec.worker import member_protocol as protocol
+from tiflow.exec.worker.member_protocol import Link
 from tiflow.framework.port import Envelope, Report, Request, Response
 
 

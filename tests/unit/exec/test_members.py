@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from tests.unit.exec.test_member_protocol import until
-from tiflow.exec import member_protocol as protocol
-from tiflow.exec.members import Members, MemberSlot
+from tiflow.exec.run.members import Members, MemberSlot
+from tiflow.exec.worker import member_protocol as protocol
 from tiflow.framework.port import Report, Request, Response, Sample
 from tiflow.rpc import tiflow_pb2 as pb
 

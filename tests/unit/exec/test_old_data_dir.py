@@ -11,11 +11,12 @@ import pytest
 
 START = """
 import sys
-from tiflow.exec import boxes, task_user
+from tiflow.exec.boxes import pool
+from tiflow.exec.linux import task_user
 from tiflow.exec.sandbox.policy import Policy
 
 uid = task_user.set_up("nobody", range(0), sys.argv[1], {}).uid
-print(boxes.Boxes(sys.argv[1], b"key", "", Policy("user"), range(uid, uid + 1)).take("task").exists)
+print(pool.Boxes(sys.argv[1], b"key", "", Policy("user"), range(uid, uid + 1)).take("task").exists)
 print(open(sys.argv[1] + "/results/1/main/0.1").read(), open(sys.argv[1] + "/files/1/main/0.1").read())
 """
 

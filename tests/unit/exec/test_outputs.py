@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec import keeping, layout, outputs
+from tiflow.exec.data import keeping, layout, outputs
 
 
 def test_kept_files_and_their_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -11,7 +11,8 @@ from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
 from tests.unit.exec.fake_leader import command, eventually, python
-from tiflow.exec import streams, worker
+from tiflow.exec.worker import main as worker
+from tiflow.exec.worker import streams
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 

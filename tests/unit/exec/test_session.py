@@ -8,12 +8,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.unit.exec.fake_leader import FakeLeader
-from tiflow.exec.agent import Agent
-from tiflow.exec.gate import Gate
-from tiflow.exec.journal import Journal
-from tiflow.exec.session import Identity, Session
-from tiflow.exec.step_calls import StepCalls
-from tiflow.rpc.callers import Connections
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.net.gate import Gate
+from tiflow.exec.net.session import Identity, Session
+from tiflow.exec.reports.journal import Journal
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.rpc.server import Connections
 
 GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
 

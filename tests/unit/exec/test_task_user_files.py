@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tiflow.exec import procs, task_user
+from tiflow.exec.linux import procs, task_user
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

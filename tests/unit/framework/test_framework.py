@@ -485,7 +485,7 @@ def test_a_scenario_that_waits_forever_raises_an_error():
 def test_a_member_needs_no_grpc():
     """The process of a member must start fast and use little memory."""
     code = (
-        "import sys, tiflow.exec.member; "
+        "import sys, tiflow.exec.worker.member; "
         "print([m for m in ('grpc', 'google.protobuf', 'sqlalchemy', 'starlette') if m in sys.modules])"
     )
     out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -18,10 +18,15 @@ from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.admission import admit
-from tiflow.sched.checkpoints import COPIED, IMPORTED
-from tiflow.sched.checks import check
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.checkpoints import COPIED, IMPORTED
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.prune import archive_of, prunable
+from tiflow.sched.apply.unarchive import unarchive_commands
+from tiflow.sched.plan.duties import due, due_timers
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.invariants import check
+from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
     AddToken,
@@ -85,10 +90,8 @@ from tiflow.sched.commands import (
     decode_entry,
     encode_entry,
 )
-from tiflow.sched.duties import due, due_timers
-from tiflow.sched.limits import ClusterLimits
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import (
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.model import (
     DATABASE,
     MASTERS,
     AccessToken,
@@ -116,10 +119,7 @@ from tiflow.sched.model import (
     TaskStep,
     job_state,
 )
-from tiflow.sched.plan import plan
-from tiflow.sched.prune import archive_of, prunable
-from tiflow.sched.snapshot import Head
-from tiflow.sched.unarchive import unarchive_commands
+from tiflow.sched.state.snapshot import Head
 from tiflow.spec.model import (
     After,
     Attachment,
@@ -258,7 +258,7 @@ def rewrite() -> None:
     if listed.returncode or f"/sched-format-{FORMAT}.log".encode() in listed.stdout:
         sys.exit(
             f"format {FORMAT} is that of the last release, whose masters would end at a new "
-            f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/commands.py, and use it in `Since` and `since`"
+            f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/state/commands.py, and use it in `Since` and `since`"
         )
     recorder = Recorder()
     recorder.run()

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from tiflow.master.monitoring.activity import Activity
-from tiflow.sched.draft import Step
+from tiflow.sched.state.draft import Step
 
 NOON_MS, MINUTE_MS = 1_800_000_000_000, 60_000
 

@@ -1,7 +1,7 @@
 from pathlib import Path
 
 from tiflow.config.master import load_master
-from tiflow.master.access.identity import Identity
+from tiflow.master.auth.identity import Identity
 
 
 def test_a_damaged_admin_token_is_replaced_and_an_intact_one_is_kept(tmp_path: Path):

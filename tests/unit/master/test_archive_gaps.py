@@ -5,10 +5,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tiflow.errors import Unavailable
-from tiflow.master.service import Service
+from tiflow.master.api.jobs import Service
 from tiflow.rpc import api
-from tiflow.sched.commands import SubmitJob
-from tiflow.sched.machine import Machine
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import SubmitJob
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.model import DEFAULT_RETRY, JobSpec
 

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tiflow.config.security import AuditConfig
-from tiflow.master.access import audit as module
-from tiflow.master.access.audit import Audit
-from tiflow.master.access.audit_files import AuditFiles, Entry
+from tiflow.master.auth import audit as module
+from tiflow.master.auth.audit import Audit
+from tiflow.master.auth.audit_files import AuditFiles, Entry
 from tiflow.security.audit import UNKNOWN, check_chain, decode_line
 from tiflow.security.principal import STRANGER, USER, Principal
 

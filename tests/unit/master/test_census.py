@@ -2,7 +2,7 @@
 
 from tiflow.master.blobs.catalog import Catalog
 from tiflow.master.blobs.census import Census
-from tiflow.sched.state import State
+from tiflow.sched.state.commit import State
 from tiflow.spec.blobs import Key
 from tiflow.spec.model import Blob
 

@@ -1,9 +1,9 @@
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.clients import Clients
-from tiflow.sched.commands import CloseGroups, SubmitJob
-from tiflow.sched.model import Job
+from tiflow.master.leader.pool_leases import Clients
+from tiflow.sched.state.commands import CloseGroups, SubmitJob
+from tiflow.sched.state.model import Job
 from tiflow.spec.model import JobSpec
 
 

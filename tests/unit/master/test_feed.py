@@ -15,10 +15,12 @@ from msgspec import json
 from tests.support.event_stream import cells, parse
 from tests.unit.sched import test_machine
 from tests.unit.sched.support import POLICY, Cluster
-from tiflow.master import change_reader, changes, feed
-from tiflow.master.slices import next_turn
-from tiflow.master.views import executor_info, job_info
-from tiflow.sched.commands import (
+from tiflow.daemon.pacing import next_turn
+from tiflow.master.events import change_reader, changes, feed
+from tiflow.master.views.jobs import executor_info, job_info
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.query.tasks import task_states
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     DeleteArchived,
@@ -28,10 +30,8 @@ from tiflow.sched.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import ArchivedJob, TaskState
-from tiflow.sched.state import State
-from tiflow.sched.views import task_states
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import ArchivedJob, TaskState
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.web.engine import job_view
 
@@ -150,7 +150,7 @@ def test_the_copy_of_a_client_equals_the_state_after_each_message(monkeypatch: p
     for name, module in list(sys.modules.items()):
         if name.startswith("tiflow.") and "CHUNK_TASKS" in vars(module):
             monkeypatch.setattr(module, "CHUNK_TASKS", 6)  # the largest groups have two chunks
-    monkeypatch.setattr("tiflow.sched.tasks._CHUNK_MASK", 0b111111)
+    monkeypatch.setattr("tiflow.sched.apply.tasks._CHUNK_MASK", 0b111111)
     monkeypatch.setattr(changes, "PERIOD_CHANGES", 6)
     monkeypatch.setattr(change_reader, "SLICE_S", -1)
     examples = test_machine.EXAMPLES or 25

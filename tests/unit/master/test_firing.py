@@ -5,12 +5,12 @@ from collections import Counter
 from typing import Any
 
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
-from tiflow.master.firing import Firing
-from tiflow.master.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
-from tiflow.master.proposer import Proposer
+from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
+from tiflow.master.leader.schedules import Firing
+from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import PutSchedule, RegisterExecutor, SetProject
-from tiflow.sched.machine import Machine
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import PutSchedule, RegisterExecutor, SetProject
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 

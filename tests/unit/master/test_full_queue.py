@@ -9,13 +9,13 @@ import pytest
 
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
 from tiflow.errors import ResourceExhausted, Unavailable
-from tiflow.master import proposer as module
-from tiflow.master.leader import BATCHES_PENDING_MAX, Leader
-from tiflow.master.proposer import Proposer
-from tiflow.master.session import UNSENT_BYTES_MAX, Session
+from tiflow.master.leader.session import UNSENT_BYTES_MAX, Session
+from tiflow.master.leader.term import BATCHES_PENDING_MAX, Leader
+from tiflow.master.replica import proposer as module
+from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvents, decode_entry
-from tiflow.sched.machine import Machine
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvents, decode_entry
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 

@@ -15,24 +15,25 @@ from tests.unit.master.test_full_queue import Stage
 from tests.unit.master.test_members import Harness
 from tests.unit.sched.support import Cluster
 from tiflow.errors import TiflowError
-from tiflow.exec import convert as executors
-from tiflow.exec.actions import Action, Run
-from tiflow.exec.agent import Agent
-from tiflow.exec.command_slot import CannotStart, expand_command
-from tiflow.master import views
-from tiflow.master.events import task_event
-from tiflow.master.orders import assignment
-from tiflow.master.views import first_error
+from tiflow.exec.agent.actions import Action, Run
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.reports import convert as executors
+from tiflow.exec.run.commands import CannotStart, expand_command
+from tiflow.master.leader.dispatch import assignment
+from tiflow.master.leader.task_events import task_event
+from tiflow.master.views import jobs
+from tiflow.master.views.jobs import first_error
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import decode_request
-from tiflow.sched import candidates, explain, tasks
-from tiflow.sched.checks import check
-from tiflow.sched.commands import PlaceTasks, SubmitJob, TaskEvents
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import JobState, Placement
-from tiflow.sched.plan import plan
-from tiflow.sched.views import job_state
+from tiflow.sched.apply import tasks
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan import candidates, explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.invariants import check
+from tiflow.sched.query.tasks import job_state
+from tiflow.sched.state.commands import PlaceTasks, SubmitJob, TaskEvents
+from tiflow.sched.state.model import JobState, Placement
 from tiflow.spec import selectors
 from tiflow.spec.items import items_encode
 from tiflow.spec.model import Call, Command, Framework, GroupSpec, JobSpec, Python, Selector
@@ -70,7 +71,7 @@ def test_a_job_is_refused_or_can_run(sent: Any):
     except TiflowError:
         return
     check_replicas(cluster.machine)
-    views.job_info(cluster.state, job)
+    jobs.job_info(cluster.state, job)
     agent = Agent(9)
     agent.grant(9.0, 0.0)
     for placement in cluster.apply(PlaceTasks(tuple(plan(cluster.state, cluster.now_ms, {executor.uid: 9})))):
@@ -126,7 +127,7 @@ def test_all_masters_apply_an_event_in_the_same_way_and_can_show_the_result(mess
     check_replicas(harness.cluster.machine)
     harness.updates()
     harness.tracker.status(harness.cluster.state, harness.job)
-    views.job_info(harness.cluster.state, harness.job)
+    jobs.job_info(harness.cluster.state, harness.job)
 
 
 @pytest.fixture

@@ -3,9 +3,9 @@
 from random import Random
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.hold import HoldTimer
-from tiflow.master.leases import Leases, margin_s
-from tiflow.sched.commands import FORMAT, SetFormat, SetHold
+from tiflow.master.leader.hold import HoldTimer
+from tiflow.master.leader.leases import Leases, margin_s
+from tiflow.sched.state.commands import FORMAT, SetFormat, SetHold
 
 
 def test_long_leases_end_before_any_leader_expires_them_and_holds_end_despite_elections():

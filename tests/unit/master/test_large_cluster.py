@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.exec.pace import Pace
-from tiflow.master.leases import STRETCH_FORMAT, Leases
+from tiflow.exec.net.pace import Pace
+from tiflow.master.leader.leases import STRETCH_FORMAT, Leases
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import FORMAT, ExpireExecutor, SubmitJob
-from tiflow.sched.room import Room
+from tiflow.sched.state.commands import FORMAT, ExpireExecutor, SubmitJob
+from tiflow.sched.state.room import Room
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 

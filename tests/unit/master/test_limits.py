@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.principals import named
 from tiflow.errors import Throttled
-from tiflow.master.access import limits
-from tiflow.master.access.limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Allowance, Limits
+from tiflow.master.auth import rate_limits as limits
+from tiflow.master.auth.rate_limits import BYTES_MAX, CALLS_MAX, WAITING_MAX, Allowance, Limits
 
 
 async def enter(allowance: Allowance, size_bytes: int, *, submits: bool) -> None:

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from tests.unit.exec.test_member_protocol import until
 from tests.unit.sched.support import Cluster
-from tiflow.master import slices
-from tiflow.master.members import MemberTracker
-from tiflow.master.session import Session
+from tiflow.daemon import pacing as slices
+from tiflow.master.leader.members import MemberTracker
+from tiflow.master.leader.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import (
+from tiflow.sched.state.commands import (
     ExpireExecutor,
     Place,
     PlaceTasks,
@@ -23,7 +23,7 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.model import Executor, Job, Placement
+from tiflow.sched.state.model import Executor, Job, Placement
 from tiflow.spec.model import DEFAULT_RETRY, MASTER_GROUP, Framework, GroupSpec, JobSpec
 
 CONFIGS = (b"\x92\x80\x80",)  #: two empty configurations
@@ -144,7 +144,7 @@ def test_a_new_session_receives_the_complete_state(harness: Harness):
 
 def test_a_large_update_is_sent_in_parts(harness: Harness, monkeypatch: pytest.MonkeyPatch):
     """A message above the size limit would end the session, and would then be sent again."""
-    monkeypatch.setattr("tiflow.master.members.PART_BYTES_MAX", 1_000)
+    monkeypatch.setattr("tiflow.master.leader.members.PART_BYTES_MAX", 1_000)
     harness.report(0, {"n": "x" * 800})
     harness.report(1, {"n": "y" * 800})
 

@@ -11,16 +11,17 @@ from starlette.routing import Route
 
 from tests.support.metrics import samples
 from tests.unit.sched.support import POLICY, Cluster
-from tiflow.master.leases import Leases
+from tiflow.daemon.metrics import Page
+from tiflow.master.api.metrics import Monitoring, member_metrics
+from tiflow.master.leader.leases import Leases
+from tiflow.master.leader.session import Session
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
-from tiflow.master.monitoring.service import Monitoring, member_metrics
 from tiflow.master.monitoring.work import WorkMetrics
-from tiflow.master.session import Session
-from tiflow.metrics import Page
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
     FireSchedule,
@@ -30,8 +31,7 @@ from tiflow.sched.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.tables import Usage
+from tiflow.sched.state.tables import Usage
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 from tiflow.web.monitoring import REQUEST_SERIES_MAX, HttpMetrics
 

@@ -1,6 +1,6 @@
 import asyncio
 
-from tiflow.master.offload import current_caller, offload
+from tiflow.daemon.offload import current_caller, offload
 
 
 async def test_a_caller_does_not_wait_for_the_queue_of_another():

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from tiflow.errors import NotFound
-from tiflow.master.service import Service
-from tiflow.sched.commands import CancelJob, PauseJob, ResumeJob
+from tiflow.master.api.jobs import Service
+from tiflow.sched.state.commands import CancelJob, PauseJob, ResumeJob
 
 
 @pytest.mark.parametrize("order", [PauseJob("j"), ResumeJob("j"), CancelJob("j")])

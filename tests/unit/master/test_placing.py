@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.master.service import Service
+from tiflow.master.api.jobs import Service
 from tiflow.rpc import api
-from tiflow.sched.commands import CancelJob, SubmitJob, TaskEvent, TaskEvents
-from tiflow.sched.jobs import new_groups
-from tiflow.sched.model import Job
+from tiflow.sched.apply.jobs import new_groups
+from tiflow.sched.state.commands import CancelJob, SubmitJob, TaskEvent, TaskEvents
+from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec
 

@@ -4,14 +4,14 @@ from typing import Any
 import pytest
 
 from tiflow.errors import NotFound, NotLeader, OutcomeUnknown
-from tiflow.master.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
+from tiflow.master.replica.proposer import WALL_STEP_MAX_MS, LogTime, Proposer
 from tiflow.raft.api import Member
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import (
     CancelJob,
     RegisterExecutor,
     decode_entry,
 )
-from tiflow.sched.machine import Machine
 
 
 class LoneRaft:

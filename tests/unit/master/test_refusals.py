@@ -1,7 +1,7 @@
 """Tasks for which executors have no room try each of them, and then fail."""
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.refusals import AVOIDED_S, Refusals
+from tiflow.master.leader.avoided import AVOIDED_S, Refusals
 
 
 def test_tasks_do_not_go_back_and_forth_if_refusals_take_long():

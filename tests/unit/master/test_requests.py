@@ -9,26 +9,26 @@ from msgspec import msgpack
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
-from tiflow.master.access.audit import AuditService
-from tiflow.master.access.joining import JoinService
-from tiflow.master.access.open_join import OpenJoinService
-from tiflow.master.access.secrets import SecretService
-from tiflow.master.access.service import AccessService
-from tiflow.master.access.tickets import TicketService
-from tiflow.master.attempts import AttemptService
-from tiflow.master.blobs.service import BlobService
-from tiflow.master.cluster import ClusterService
-from tiflow.master.event_log import EventLog
-from tiflow.master.framework import FrameworkService
-from tiflow.master.hosts import HostService
-from tiflow.master.overview import OverviewService
-from tiflow.master.read_relay import ReadRelay
-from tiflow.master.requests import Api, method_name
-from tiflow.master.service import Service
-from tiflow.master.status import StatusService
-from tiflow.master.storage.service import StorageService
+from tiflow.master.api.attempts import AttemptService
+from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.cluster import ClusterService
+from tiflow.master.api.dispatch import Api, method_name
+from tiflow.master.api.hosts import HostService
+from tiflow.master.api.jobs import Service
+from tiflow.master.api.joining import JoinService
+from tiflow.master.api.members import FrameworkService
+from tiflow.master.api.open_join import OpenJoinService
+from tiflow.master.api.overview import OverviewService
+from tiflow.master.api.read_relay import ReadRelay
+from tiflow.master.api.secrets import SecretService
+from tiflow.master.api.status import StatusService
+from tiflow.master.api.storage import StorageService
+from tiflow.master.api.tickets import TicketService
+from tiflow.master.api.tokens import AccessService
+from tiflow.master.auth.audit import AuditService
+from tiflow.master.events.event_log import EventLog
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
-from tiflow.sched.commands import SetProject
+from tiflow.sched.state.commands import SetProject
 from tiflow.security.principal import Caller, Principal
 
 #: requests that may have taken effect when their answer is lost

@@ -4,8 +4,8 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.master.test_full_queue import Stage
-from tiflow.master import result_limit
-from tiflow.sched.commands import Place, PlaceTasks, SetProject, SubmitJob, TaskEvent, TaskEvents
+from tiflow.master.leader import result_limit
+from tiflow.sched.state.commands import Place, PlaceTasks, SetProject, SubmitJob, TaskEvent, TaskEvents
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tiflow.errors import Unavailable
-from tiflow.master.access.secret_keys import SecretKeys
+from tiflow.master.auth.secret_keys import SecretKeys
 
 
 def test_a_key_that_cannot_be_written_is_used_but_does_not_count_as_stored(tmp_path: Path):

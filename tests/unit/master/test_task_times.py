@@ -4,13 +4,13 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.master.orders import assignment
-from tiflow.master.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
-from tiflow.master.watchers import Watchers
+from tiflow.master.leader.dispatch import assignment
+from tiflow.master.leader.task_times import SMALL_BACKLOG, STREAK_MIN, STREAK_MS, TaskTimes
+from tiflow.master.leader.watchers import Watchers
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched import commands
-from tiflow.sched.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvent, TaskEvents
-from tiflow.sched.machine import Machine
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state import commands
+from tiflow.sched.state.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvent, TaskEvents
 from tiflow.spec.model import GroupSpec, JobSpec, KeptResult, Python
 
 

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
+from tiflow.daemon.threads import Threads
 from tiflow.errors import InvalidArgument
-from tiflow.master.threads import Threads
 
 
 async def test_callers_that_give_up_do_not_exceed_the_limit_of_threads():

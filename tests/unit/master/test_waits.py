@@ -3,10 +3,10 @@ import pytest
 from tests.unit.master.test_clients import Clock, pool
 from tests.unit.sched.support import Cluster
 from tiflow.errors import ResourceExhausted
-from tiflow.master import waits
-from tiflow.master.waits import Waits
+from tiflow.master.leader import blocked_tasks as waits
+from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.rpc.api import Task
-from tiflow.sched.commands import AddGroup, BlockTasks
+from tiflow.sched.state.commands import AddGroup, BlockTasks
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

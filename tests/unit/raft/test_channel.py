@@ -5,7 +5,7 @@ import pytest
 
 from tests.unit.raft.conftest import until
 from tiflow.raft import channel
-from tiflow.rpc import tls
+from tiflow.security import tls
 
 
 async def test_a_peer_with_a_slow_handshake_is_reached(make_cluster):

@@ -34,8 +34,8 @@ from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.api import Member
 from tiflow.raft.node import PROPOSALS_MAX, RaftConfig, RaftNode
 from tiflow.raft.raft_pb2_grpc import RaftStub
-from tiflow.rpc import certificates
-from tiflow.rpc.tls import Tls, add_port
+from tiflow.security import certificates
+from tiflow.security.tls import Tls, add_port
 
 pytestmark = pytest.mark.tier(2)
 

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from tiflow.rpc.callers import host_of, own_name, printable
+from tiflow.rpc.server import host_of, own_name, printable
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,8 @@ import pytest
 
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.masters import Methods
-from tiflow.rpc import api, channel
+from tiflow.rpc import api
+from tiflow.rpc import to_masters as channel
 from tiflow.spec.views import JobInfo, JobUpdate
 
 PING_MS = 200  #: gRPC still waits for 1 s between pings

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tiflow.config.master import MasterConfig
-from tiflow.master.access.identity import Identity
-from tiflow.rpc.local import LocalKey
+from tiflow.master.auth.identity import Identity
+from tiflow.security.local_key import LocalKey
 
 
 def test_an_upgraded_master_starts_without_a_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

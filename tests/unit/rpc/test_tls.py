@@ -15,11 +15,11 @@ import pytest
 from tests.support.principals import named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
-from tiflow.master.access.identity import DAYS
-from tiflow.rpc import certificates, guest
-from tiflow.rpc.channel import TIMEOUT_S
-from tiflow.rpc.tls import Tls, covers, open_channel
+from tiflow.master.auth.identity import DAYS
+from tiflow.rpc.to_masters import TIMEOUT_S
+from tiflow.security import certificates, guest
 from tiflow.security.principal import from_uri
+from tiflow.security.tls import Tls, covers, open_channel
 
 
 @pytest.fixture
@@ -109,7 +109,9 @@ def test_a_client_fails_early_if_the_certificates_of_all_masters_are_invalid(
     elsewhere, strange = serve(Tls(*executor)), serve(Tls(*foreign))
 
     pauses_s: list[float] = []  # one before each further round of attempts
-    monkeypatch.setattr("tiflow.rpc.channel.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses_s.append))
+    monkeypatch.setattr(
+        "tiflow.rpc.to_masters.time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses_s.append)
+    )
     with Client(f"{elsewhere},{strange}", **ours._asdict()) as client, pytest.raises(Unavailable) as caught:
         client.list()
 

@@ -14,16 +14,16 @@ from msgspec.structs import replace
 from tests.unit.sched.simple_model import ReferenceModel
 from tests.unit.sched.support import START_MS
 from tiflow.errors import Internal, Rejected
-from tiflow.sched.admission import admit
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.query.tasks import results
+from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
     TaskEvents,
     encode_entry,
 )
-from tiflow.sched.machine import Machine, Reply
-from tiflow.sched.model import Executor, Job, JobState, Placement
-from tiflow.sched.views import results
+from tiflow.sched.state.model import Executor, Job, JobState, Placement
 from tiflow.spec.model import (
     DEFAULT_RETRY,
     After,

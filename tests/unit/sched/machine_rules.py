@@ -25,8 +25,12 @@ from tests.unit.sched.machine_base import (
     zones,
 )
 from tiflow.errors import NotFound
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.jobs import new_groups
+from tiflow.sched.plan.duties import due, recalled
+from tiflow.sched.plan.planner import first_places
+from tiflow.sched.query.tasks import job_state
+from tiflow.sched.state.commands import (
     FORMAT,
     AddGroup,
     AskOnce,
@@ -61,11 +65,7 @@ from tiflow.sched.commands import (
     UndrainExecutor,
     UpdateJob,
 )
-from tiflow.sched.duties import due, recalled
-from tiflow.sched.jobs import new_groups
-from tiflow.sched.model import JOB_TERMINAL, Job, JobState, Placement, Schedule
-from tiflow.sched.plan import first_places
-from tiflow.sched.views import job_state
+from tiflow.sched.state.model import JOB_TERMINAL, Job, JobState, Placement, Schedule
 from tiflow.spec.model import DEFAULT_RETRY, Command, Framework, GroupSpec, JobSpec, RetryPolicy
 
 

@@ -3,8 +3,8 @@
 import re
 from dataclasses import dataclass, field
 
-from tiflow.sched.commands import PutSchedule
-from tiflow.sched.model import TASK_TRANSITIONS, Job, JobState, Placement, TaskState
+from tiflow.sched.state.commands import PutSchedule
+from tiflow.sched.state.model import TASK_TRANSITIONS, Job, JobState, Placement, TaskState
 from tiflow.spec.model import After, GroupSpec, RetryPolicy, Selector
 
 WAITING, PLACED, RUNNING = TaskState.WAITING, TaskState.PLACED, TaskState.RUNNING

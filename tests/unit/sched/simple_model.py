@@ -1,7 +1,7 @@
 """A simple reference model of the state machine: one object per task and no indexes, so it is slow but short.
 
 `ReferenceModel` gets each command and the reply of the machine. It computes the expected state of each task, and
-checks each state change against the tables in `tiflow.sched.model`.
+checks each state change against the tables in `tiflow.sched.state.model`.
 """
 
 from msgspec import msgpack
@@ -9,8 +9,12 @@ from msgspec.structs import replace
 
 from tests.unit.sched.simple_jobs import PLACED, RUNNING, WAITING, ModelJob, ModelSchedule, Row, Task, selects
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, Rejected, ResourceExhausted
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.machine import Reply
+from tiflow.sched.query.tasks import Tasks, job_state, results, task_state
+from tiflow.sched.query.tasks import tasks as show_tasks
+from tiflow.sched.state.attempt_log import last_steps
+from tiflow.sched.state.commands import (
     AddGroup,
     AnyCommand,
     AskOnce,
@@ -44,12 +48,8 @@ from tiflow.sched.commands import (
     UndrainExecutor,
     UpdateJob,
 )
-from tiflow.sched.machine import Reply
-from tiflow.sched.model import APART_MS, SUSPECT_LOSSES, Executor, Job, Placement, Story, TaskState, TaskStep
-from tiflow.sched.state import State
-from tiflow.sched.story import last_steps
-from tiflow.sched.views import Tasks, job_state, results, task_state
-from tiflow.sched.views import tasks as show_tasks
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import APART_MS, SUSPECT_LOSSES, Executor, Job, Placement, Story, TaskState, TaskStep
 from tiflow.spec.follow_ups import all_specs
 from tiflow.spec.model import GroupSpec, JobSpec, RetryPolicy
 

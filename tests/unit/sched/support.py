@@ -6,9 +6,12 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import Internal
-from tiflow.sched.admission import admit
-from tiflow.sched.checks import check
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import admit
+from tiflow.sched.apply.machine import Machine, Reply
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.invariants import check
+from tiflow.sched.query.tasks import job_state, task_state
+from tiflow.sched.state.commands import (
     AnyCommand,
     Entry,
     ExpireExecutor,
@@ -21,12 +24,9 @@ from tiflow.sched.commands import (
     TaskEvents,
     encode_entry,
 )
-from tiflow.sched.machine import Machine, Reply
-from tiflow.sched.model import Executor, Job, JobState, Placement, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.room import room_max
-from tiflow.sched.state import State
-from tiflow.sched.views import job_state, task_state
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Executor, Job, JobState, Placement, TaskState
+from tiflow.sched.state.room import room_max
 from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec
 
 START_MS = 1_000_000

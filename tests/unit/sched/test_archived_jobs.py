@@ -11,18 +11,19 @@ from msgspec.structs import replace
 from tests.unit.golden.test_sched_log import HERE
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_prune import finished, prune_all
+from tiflow.base.ids import submission_token
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.ids import submission_token
-from tiflow.master.metadata import pack_archive
-from tiflow.master.schedules import schedule_info
-from tiflow.meta.history import unpack_archive
-from tiflow.sched import commands, unarchive
-from tiflow.sched.checkpoints import COPIED
-from tiflow.sched.model import MASTERS, ArchivedJob, ResultRow
-from tiflow.sched.prune import archive_of
-from tiflow.sched.snapshot import decode_state, encode_state
-from tiflow.sched.state import State
-from tiflow.sched.submissions import parse_token
+from tiflow.master.archive.rows import pack_archive
+from tiflow.master.views.schedules import schedule_info
+from tiflow.meta.queries import unpack_archive
+from tiflow.sched.apply import unarchive
+from tiflow.sched.apply.checkpoints import COPIED
+from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.apply.submissions import parse_token
+from tiflow.sched.state import commands
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import MASTERS, ArchivedJob, ResultRow
+from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 GROUPS = (GroupSpec("g", Command(("true",))),)

@@ -7,8 +7,8 @@ import pytest
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import place, state_of, submit, workers
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.commands import AskOnce, StartWorkers, StopWorkers
-from tiflow.sched.model import TaskState
+from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers
+from tiflow.sched.state.model import TaskState
 
 
 @pytest.fixture

@@ -9,8 +9,12 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import InvalidArgument, ResourceExhausted
-from tiflow.sched.candidates import distribute_evenly
-from tiflow.sched.commands import (
+from tiflow.sched.plan.candidates import distribute_evenly
+from tiflow.sched.plan.duties import next_due_ms, recalled
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import (
     DrainExecutor,
     ExpireExecutor,
     Place,
@@ -19,12 +23,8 @@ from tiflow.sched.commands import (
     SubmitJob,
     UndrainExecutor,
 )
-from tiflow.sched.duties import next_due_ms, recalled
-from tiflow.sched.explain import explain
-from tiflow.sched.model import Job
-from tiflow.sched.plan import plan
-from tiflow.sched.plan_budget import Looks
-from tiflow.sched.room import UNLIMITED, Room, addable, needed_at_once
+from tiflow.sched.state.model import Job
+from tiflow.sched.state.room import UNLIMITED, Room, addable, needed_at_once
 from tiflow.spec.model import Command, GroupSpec, JobSpec, PlacementPolicy, RetryPolicy, Selector
 from tiflow.spec.selectors import check_regex, matches, show
 
@@ -222,7 +222,7 @@ def test_an_expensive_regex_does_not_block_the_leader(cluster, monkeypatch):
 
 
 def test_a_plan_uses_the_cached_results_of_an_expensive_regex_from_earlier_plans(cluster, monkeypatch):
-    monkeypatch.setattr("tiflow.sched.plan.STEPS_MAX", 1_000)
+    monkeypatch.setattr("tiflow.sched.plan.planner.STEPS_MAX", 1_000)
     job = cluster.submit(selectors=(Selector("k", "regex", ("[ab]+7x*",)),))
     for n in range(200):
         cluster.register(f"e{n}", labels={"k": f"{'ab' * 10}{n}"})

@@ -9,7 +9,11 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, Cluster
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import (
+from tiflow.sched.apply.dependencies import why_not
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.tasks import progress, task_state, tasks
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     ExpireExecutor,
@@ -20,11 +24,7 @@ from tiflow.sched.commands import (
     SetFormat,
     SubmitJob,
 )
-from tiflow.sched.dependencies import why_not
-from tiflow.sched.explain import explain
-from tiflow.sched.model import Executor, Job, JobState, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.views import progress, task_state, tasks
+from tiflow.sched.state.model import Executor, Job, JobState, TaskState
 from tiflow.spec.model import AFTER_PER_JOB_MAX, After, Command, GroupSpec, JobSpec, RetryPolicy
 from tiflow.spec.validate import check_job
 

@@ -9,8 +9,11 @@ from tiflow.errors import (
     InvalidArgument,
     ResourceExhausted,
 )
-from tiflow.sched.admission import LIMITS, admit
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS, admit
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.query.tasks import results
+from tiflow.sched.state.commands import (
     ExpireExecutor,
     Place,
     PlaceTasks,
@@ -19,11 +22,8 @@ from tiflow.sched.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.explain import explain
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import APART_MS, FAILED_STARTS_FORMAT, JobState, TaskState
-from tiflow.sched.state import State
-from tiflow.sched.views import results
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import APART_MS, FAILED_STARTS_FORMAT, JobState, TaskState
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, JobSpec
 
 

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, TiflowError
-from tiflow.master.access.shown import shown_spec
-from tiflow.sched.commands import (
+from tiflow.master.auth.redaction import shown_spec
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     DeleteJob,
@@ -19,7 +19,7 @@ from tiflow.sched.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.model import Job
+from tiflow.sched.state.model import Job
 from tiflow.security.principal import Principal
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import Cause, Command, GroupSpec, JobSpec, RetryPolicy

@@ -9,8 +9,9 @@ from msgspec import Struct, msgpack, structs
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition
-from tiflow.sched import machine
-from tiflow.sched.commands import (
+from tiflow.sched.apply import machine
+from tiflow.sched.apply.machine import Machine, UnreadableEntry
+from tiflow.sched.state.commands import (
     FORMAT,
     AnyCommand,
     CancelJob,
@@ -26,7 +27,6 @@ from tiflow.sched.commands import (
     encode_command,
     encode_entry,
 )
-from tiflow.sched.machine import Machine, UnreadableEntry
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Limits, PlacementPolicy, RetryPolicy
 from tiflow.spec.record import Record, Since, check_format, clear_newer_fields, share_defaults
 
@@ -135,8 +135,9 @@ def formats(annotation: Any, outer: tuple[type, ...] = ()) -> set[int]:
 
 IMPORTED = """
 import ast, re, sys
-import tiflow.sched.machine
-commands = sys.modules["tiflow.sched.commands"]  # has the rules of fields, which only hold for what enters the log
+import tiflow.sched.apply.machine
+# this module has the rules of fields, which only hold for what enters the log
+commands = sys.modules["tiflow.sched.state.commands"]
 for module in [module for name, module in sys.modules.items() if name.startswith("tiflow") and module != commands]:
     for node in ast.walk(ast.parse(open(module.__file__).read())):
         if isinstance(node, ast.ImportFrom):

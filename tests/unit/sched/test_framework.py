@@ -8,8 +8,13 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.duties import recalled
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.tasks import job_type, task_state
+from tiflow.sched.state.commands import (
     AddGroup,
     CancelJob,
     CancelTasks,
@@ -33,12 +38,7 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.duties import recalled
-from tiflow.sched.explain import explain
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Executor, Job, JobState, Placement, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.views import job_type, task_state
+from tiflow.sched.state.model import Executor, Job, JobState, Placement, TaskState
 from tiflow.spec.model import MEMBER_RETRY, Command, Framework, GroupSpec, JobSpec, RetryPolicy, advertised
 
 

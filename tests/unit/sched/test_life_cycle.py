@@ -9,7 +9,12 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import NotFound
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.tasks import lowest
+from tiflow.sched.plan.duties import due, next_due_ms
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
     ExpireExecutor,
@@ -23,12 +28,7 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.duties import due, next_due_ms
-from tiflow.sched.explain import explain
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import JOB_TRANSITIONS, TASK_TRANSITIONS, Job, JobState, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.tasks import lowest
+from tiflow.sched.state.model import JOB_TRANSITIONS, TASK_TRANSITIONS, Job, JobState, TaskState
 from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec, Python, RetryPolicy
 
 DOCS = Path(__file__).parents[3] / "docs"

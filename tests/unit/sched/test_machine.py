@@ -24,9 +24,15 @@ from msgspec.structs import replace
 
 from tests.unit.sched.machine_base import KINDS, pick
 from tests.unit.sched.machine_rules import Rules
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.checks import check
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.duties import next_due_ms
+from tiflow.sched.plan.explain import Explanation, explain
+from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.invariants import check
+from tiflow.sched.query.tasks import job_state
+from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
     PauseJob,
@@ -38,14 +44,8 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.duties import next_due_ms
-from tiflow.sched.explain import Explanation, explain
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import JOB_TERMINAL, JOB_TRANSITIONS, Deleted, JobState
-from tiflow.sched.plan import plan
-from tiflow.sched.plan_budget import Looks
-from tiflow.sched.state import State
-from tiflow.sched.views import job_state
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import JOB_TERMINAL, JOB_TRANSITIONS, Deleted, JobState
 
 
 class MachineTest(Rules):

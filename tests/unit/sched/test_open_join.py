@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import START_MS, Cluster
 from tiflow.errors import Unauthenticated
-from tiflow.sched.commands import (
+from tiflow.sched.state.commands import (
     FORMAT,
     AdmitExecutor,
     CloseJoining,
@@ -18,7 +18,7 @@ from tiflow.sched.commands import (
     SetFormat,
     encode_entry,
 )
-from tiflow.sched.model import JoinedExecutor, Secret
+from tiflow.sched.state.model import JoinedExecutor, Secret
 
 HOUR_MS = 3_600_000
 OPEN = OpenJoining(START_MS + 100 * HOUR_MS)  #: from a master whose clock is far ahead

@@ -7,10 +7,18 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.sched import support
-from tiflow.sched.commands import FORMAT, CancelJob, DrainExecutor, PlaceTasks, PutSecret, SetFormat, UndrainExecutor
-from tiflow.sched.model import Placement, Secret
-from tiflow.sched.plan import plan
-from tiflow.sched.plan_budget import Looks
+from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import (
+    FORMAT,
+    CancelJob,
+    DrainExecutor,
+    PlaceTasks,
+    PutSecret,
+    SetFormat,
+    UndrainExecutor,
+)
+from tiflow.sched.state.model import Placement, Secret
 from tiflow.spec.model import Selector
 
 

@@ -5,13 +5,13 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.commands import CancelJob, ExpireExecutor, Place, PlaceTasks, TaskEvent, TaskEvents
-from tiflow.sched.duties import due, next_due_ms
-from tiflow.sched.explain import explain
-from tiflow.sched.model import Executor, Job
-from tiflow.sched.plan import plan
-from tiflow.sched.plan_budget import PASSED_PER_LOOK, Looks
-from tiflow.sched.tasks import reusable_slots
+from tiflow.sched.apply.tasks import reusable_slots
+from tiflow.sched.plan.duties import due, next_due_ms
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.plan_budget import PASSED_PER_LOOK, Looks
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.state.commands import CancelJob, ExpireExecutor, Place, PlaceTasks, TaskEvent, TaskEvents
+from tiflow.sched.state.model import Executor, Job
 from tiflow.spec.model import PlacementPolicy, Selector
 
 
@@ -256,7 +256,7 @@ def test_slots_that_become_free_one_by_one_are_shared_evenly(cluster):
 
 
 def test_a_plan_has_a_maximum_size_and_the_next_ones_continue(cluster, monkeypatch):
-    monkeypatch.setattr("tiflow.sched.plan.PLACES_MAX", 10)
+    monkeypatch.setattr("tiflow.sched.plan.planner.PLACES_MAX", 10)
     jobs = [cluster.submit(f"j{i}", count=4) for i in range(25)]
     cluster.register("a", slots=512)
     cluster.event(cluster.place(jobs[0], cluster.register("b"), 0, 4), "released")

@@ -7,7 +7,12 @@ from msgspec import msgpack
 
 from tests.unit.sched.support import KEPT, POLICY, Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.plan.duties import due
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.tasks import results, tasks
+from tiflow.sched.state.commands import (
     AddGroup,
     CancelJob,
     CancelTasks,
@@ -19,13 +24,8 @@ from tiflow.sched.commands import (
     RerunLost,
     SubmitJob,
 )
-from tiflow.sched.duties import due
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Job, JobState, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.prune import archive_of
-from tiflow.sched.snapshot import decode_state, encode_state
-from tiflow.sched.views import results, tasks
+from tiflow.sched.state.model import Job, JobState, TaskState
+from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import Call, GroupSpec, JobSpec, Python
 
 

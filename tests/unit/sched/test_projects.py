@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.commands import CancelJob, DeleteProject, Place, PlaceTasks, SetProject, SubmitJob
-from tiflow.sched.explain import explain
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Job, Placement
-from tiflow.sched.plan import plan
-from tiflow.sched.shares import fair_shares
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.plan.shares import fair_shares
+from tiflow.sched.state.commands import CancelJob, DeleteProject, Place, PlaceTasks, SetProject, SubmitJob
+from tiflow.sched.state.model import Job, Placement
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 

@@ -6,9 +6,13 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, START_MS, Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched import prune
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.commands import (
+from tiflow.sched.apply import prune
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.dependencies import why_not
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.prune import archive_of, prunable
+from tiflow.sched.query.tasks import job_state, results, tasks
+from tiflow.sched.state.commands import (
     AddGroup,
     CancelJob,
     CloseGroups,
@@ -22,12 +26,8 @@ from tiflow.sched.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.dependencies import why_not
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import Job, Pruned
-from tiflow.sched.prune import archive_of, prunable
-from tiflow.sched.snapshot import decode_state, encode_state
-from tiflow.sched.views import job_state, results, tasks
+from tiflow.sched.state.model import Job, Pruned
+from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import After, Call, Command, GroupSpec, JobSpec
 
 DAY_MS = 86_400_000

@@ -5,10 +5,10 @@ import pytest
 from tests.unit.sched.support import KEPT, Cluster
 from tests.unit.sched.test_dependencies import run, submit
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.commands import CancelJob, ExpireJob, PlaceTasks, RerunLost, RetryTasks, SetProject, SubmitJob
-from tiflow.sched.model import Executor, JobState, TaskState
-from tiflow.sched.plan import plan
-from tiflow.sched.views import results
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.query.tasks import results
+from tiflow.sched.state.commands import CancelJob, ExpireJob, PlaceTasks, RerunLost, RetryTasks, SetProject, SubmitJob
+from tiflow.sched.state.model import Executor, JobState, TaskState
 from tiflow.spec.model import JobSpec
 
 

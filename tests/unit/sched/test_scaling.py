@@ -12,10 +12,18 @@ from msgspec.structs import replace
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.errors import InvalidArgument
-from tiflow.sched.commands import DrainExecutor, ExpireExecutor, Place, PlaceTasks, PutSchedule, SetProject, SubmitJob
-from tiflow.sched.model import Executor
-from tiflow.sched.plan import plan
-from tiflow.sched.scaling import ITEMS_LEAD_MS, RETRY_LEAD_MS, Demands, GroupLoad
+from tiflow.sched.plan.planner import plan
+from tiflow.sched.plan.scaling import ITEMS_LEAD_MS, RETRY_LEAD_MS, Demands, GroupLoad
+from tiflow.sched.state.commands import (
+    DrainExecutor,
+    ExpireExecutor,
+    Place,
+    PlaceTasks,
+    PutSchedule,
+    SetProject,
+    SubmitJob,
+)
+from tiflow.sched.state.model import Executor
 from tiflow.spec.model import Command, Framework, GroupSpec, JobSpec, PlacementPolicy, Selector
 
 GROUPS = parse_executor_groups(

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, InvalidArgument, NotFound, ResourceExhausted
-from tiflow.sched.commands import (
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     DeleteSchedule,
@@ -20,8 +21,7 @@ from tiflow.sched.commands import (
     SubmitJob,
     TriggerSchedule,
 )
-from tiflow.sched.machine import Machine
-from tiflow.sched.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Schedule
+from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX, Job, JobState, Schedule
 from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 SPEC = JobSpec("", (GroupSpec("g", Command(("true",))),))

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import ResourceExhausted
-from tiflow.sched.commands import (
+from tiflow.sched.state.commands import (
     AddGroup,
     CancelJob,
     DeleteJob,
@@ -18,7 +18,7 @@ from tiflow.sched.commands import (
     SubmitJob,
     TriggerSchedule,
 )
-from tiflow.sched.model import Job
+from tiflow.sched.state.model import Job
 from tiflow.spec.model import Command, GroupSpec, JobSpec, encoded_bytes
 
 GROUP = GroupSpec("g", Command(("true", "x" * 1_000)))

@@ -9,21 +9,21 @@ from tiflow.errors import (
     InvalidArgument,
     NotFound,
 )
-from tiflow.sched import machine
-from tiflow.sched.commands import (
+from tiflow.sched.apply import machine
+from tiflow.sched.apply.machine import Machine, UnreadableEntry
+from tiflow.sched.apply.tasks import runs
+from tiflow.sched.query.tasks import results, task_state, tasks
+from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
     ExpireExecutor,
     RerunLost,
 )
-from tiflow.sched.machine import Machine, UnreadableEntry
-from tiflow.sched.model import (
+from tiflow.sched.state.model import (
     Job,
     JobState,
     TaskState,
 )
-from tiflow.sched.tasks import runs
-from tiflow.sched.views import results, task_state, tasks
 
 
 @pytest.fixture

@@ -4,9 +4,10 @@ import pytest
 
 from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
-from tiflow.sched.checkpoint_table import CheckpointTable
-from tiflow.sched.checkpoints import COPIED, IMPORTED, is_garbage
-from tiflow.sched.commands import (
+from tiflow.sched.apply.checkpoints import COPIED, IMPORTED, is_garbage
+from tiflow.sched.apply.prune import prunable
+from tiflow.sched.state.checkpoint_table import CheckpointTable
+from tiflow.sched.state.commands import (
     FORMAT,
     CancelJob,
     DeleteArchived,
@@ -17,9 +18,8 @@ from tiflow.sched.commands import (
     SetStorage,
     WriteCheckpoints,
 )
-from tiflow.sched.model import DATABASE, MASTERS, Saved
-from tiflow.sched.prune import prunable
-from tiflow.sched.snapshot import decode_state
+from tiflow.sched.state.model import DATABASE, MASTERS, Saved
+from tiflow.sched.state.snapshot import decode_state
 
 SMALL, LARGE = Saved("small", 1, 1, 0, b"v"), Saved("large", 100, 1, 0, file="1-hash")
 

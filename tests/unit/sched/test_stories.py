@@ -10,8 +10,10 @@ from tiflow.errors import (
     FailedPrecondition,
     NotFound,
 )
-from tiflow.sched.admission import LIMITS
-from tiflow.sched.commands import (
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.apply.tasks import backoff_ms
+from tiflow.sched.query.tasks import newest_rows, progress, results, task_state
+from tiflow.sched.state.commands import (
     CancelJob,
     DeleteJob,
     ExpireExecutor,
@@ -21,9 +23,7 @@ from tiflow.sched.commands import (
     TaskEvent,
     TaskEvents,
 )
-from tiflow.sched.model import CHUNK_TASKS, Deleted, JobState, TaskState
-from tiflow.sched.tasks import backoff_ms
-from tiflow.sched.views import newest_rows, progress, results, task_state
+from tiflow.sched.state.model import CHUNK_TASKS, Deleted, JobState, TaskState
 from tiflow.spec.model import Command, GroupSpec, JobSpec, RetryPolicy
 
 

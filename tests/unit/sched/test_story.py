@@ -3,10 +3,10 @@
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.sched.commands import CancelJob, DeleteJob
-from tiflow.sched.model import Job, Story, TaskStep
-from tiflow.sched.prune import archive_of
-from tiflow.sched.story import add_steps, last_steps, steps_of, steps_of_task
+from tiflow.sched.apply.prune import archive_of
+from tiflow.sched.state.attempt_log import add_steps, last_steps, steps_of, steps_of_task
+from tiflow.sched.state.commands import CancelJob, DeleteJob
+from tiflow.sched.state.model import Job, Story, TaskStep
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import fields, replace
 
 from tiflow.rpc.api import SubmitJob, decode_request, encode
-from tiflow.sched.commands import DrainExecutor, SetProject
+from tiflow.sched.state.commands import DrainExecutor, SetProject
 from tiflow.spec.field_errors import NAMES, InvalidField
 from tiflow.spec.items import items_count, items_encode
 from tiflow.spec.model import (

@@ -14,14 +14,14 @@ from tiflow.config.master import DataConfig
 from tiflow.errors import NoSpace, Unavailable
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
-from tiflow.master.blobs.keeper import Keeper
+from tiflow.master.blobs.replicator import Keeper
 from tiflow.rpc import api
-from tiflow.sched.state import State
+from tiflow.sched.state.commit import State
 from tiflow.spec.blobs import Key, Orders, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
-from tiflow.store.store import DamagedBlob, Store
+from tiflow.store.local import DamagedBlob, Store
 
 
 def key_of(data: bytes) -> Key:
@@ -100,7 +100,7 @@ async def test_after_a_lost_order_the_leader_learns_of_the_blob_again(tmp_path: 
 async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_leader_new: bool, was_just_used: bool, stays: bool
 ):
-    monkeypatch.setattr("tiflow.master.blobs.keeper.LINGER_S", math.inf if was_just_used else 0)
+    monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", math.inf if was_just_used else 0)
     world = World(tmp_path)
     world.keeper._settled_s = math.inf if is_leader_new else 0
     key = await world.put(b"data")

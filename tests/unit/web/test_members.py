@@ -12,8 +12,8 @@ from starlette.responses import Response
 from tests.unit.sched.support import Cluster
 from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.commands import Place, PlaceTasks, StartWorkers, SubmitJob
-from tiflow.sched.model import Placement
+from tiflow.sched.state.commands import Place, PlaceTasks, StartWorkers, SubmitJob
+from tiflow.sched.state.model import Placement
 from tiflow.spec.model import MASTER_GROUP, Framework, GroupSpec, JobSpec
 from tiflow.web.members import MemberRoutes
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, task_name, took
@@ -16,7 +17,6 @@ from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, print_fields, print_table, span, when
 from tiflow.cli.several import for_each
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.cli.job.records import JobDescription

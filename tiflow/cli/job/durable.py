@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import DecodeError, json
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.records import SentSignal
@@ -15,7 +16,6 @@ from tiflow.cli.names import JOB, SCHEDULE
 from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_wide, json_line, note, print_data, print_table, span, when
 from tiflow.errors import InvalidArgument
-from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.spec.step_views import JobSteps, StepInfo

@@ -65,8 +65,8 @@ def filter_options(function: F) -> F:
 
 def list_arguments(filters: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Client.list` for the values of the options. Raises InvalidArgument."""
+    from tiflow.base.values import parse_pairs
     from tiflow.spec.job_filter import parse_states
-    from tiflow.values import parse_pairs
 
     labels = parse_pairs(filters["label"], "--label", "team=search")
     if len(labels) < len(set(filters["label"])):
@@ -95,7 +95,7 @@ def scope(filters: dict[str, Any]) -> str:
 
 
 def _time_ms(text: str | None, key: str) -> int:
-    from tiflow.values import parse_duration_ms, show
+    from tiflow.base.values import parse_duration_ms, show
 
     if text is None:
         return 0

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.values import parse_duration_ms
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect, outlast_outages
 from tiflow.cli.job.task_list import each_placed_task, each_task, groups_of, in_group
@@ -16,9 +17,7 @@ from tiflow.cli.job.text import task_name
 from tiflow.cli.names import JOB
 from tiflow.cli.output import end_with_reader, note
 from tiflow.cli.tasks import Task, TaskType
-from tiflow.errors import InvalidArgument, NotFound
-from tiflow.terminal import escape
-from tiflow.values import parse_duration_ms
+from tiflow.errors import InvalidArgument, NotFound, escape
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
@@ -14,7 +15,6 @@ from tiflow.cli.output import byte_printer, echo, print_data, print_error, print
 from tiflow.cli.paths import OutputPath
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import FailedPrecondition
-from tiflow.terminal import size
 
 
 @command()

@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from tiflow.base.terminal import singular
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, local_time, print_data, print_table
 from tiflow.cli.several import for_each_titled
 from tiflow.cli.tasks import Task, TaskType
-from tiflow.terminal import singular
 
 if TYPE_CHECKING:
     from tiflow.spec.views import Explanation, JobEvent

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
+from tiflow.base.terminal import size
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import cell, cell_text, task_name
@@ -17,7 +18,6 @@ from tiflow.cli.options import given
 from tiflow.cli.output import echo, is_live, is_wide, note, print_data, print_fields, print_table, span, when
 from tiflow.cli.tasks import Task, TaskType
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.terminal import size
 
 if TYPE_CHECKING:
     from tiflow.client.client import Client

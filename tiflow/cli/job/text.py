@@ -4,7 +4,7 @@ import re
 from typing import TYPE_CHECKING
 
 from tiflow.cli.output import span
-from tiflow.terminal import escape
+from tiflow.errors import escape
 
 if TYPE_CHECKING:
     from tiflow.cli.tasks import Task

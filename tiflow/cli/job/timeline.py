@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.values import parse_duration_ms
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.job.text import task_name
@@ -16,7 +17,6 @@ from tiflow.cli.names import JOB
 from tiflow.cli.output import echo, json_line, note, print_data, print_table, span, when
 from tiflow.cli.paths import OutputPath
 from tiflow.errors import InvalidArgument
-from tiflow.values import parse_duration_ms
 
 if TYPE_CHECKING:
     from tiflow.spec.attempts import Attempt

@@ -10,11 +10,11 @@ import sys
 
 import click
 
+from tiflow.base.startup import importing
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.output import echo, is_live, is_wide, print_data
 from tiflow.errors import FailedPrecondition
-from tiflow.startup import importing
 
 TIMEOUT_S, LOGS_TIMEOUT_S = 5.0, 10.0  #: they differ, so that `connect` returns two clients
 WIDTH, WIDE_WIDTH = 120, 200  #: without a terminal, and with `-o wide`

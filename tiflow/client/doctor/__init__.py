@@ -3,12 +3,12 @@
 import sys
 from collections.abc import Iterable
 
+from tiflow.base.systems import require_linux
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Facts, gather
 from tiflow.client.doctor.machine import inspect_machine
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.diagnosis import FAIL, Diagnosis
-from tiflow.systems import require_linux
 
 
 def diagnose(masters: MasterChannel | str, data_dir: str = "", bundle: str = "") -> Diagnosis:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from tiflow.client.doctor.facts import Facts, ask, at_once
 from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.files import write_output
 from tiflow.spec.diagnosis import Finding, HostInfo
 from tiflow.spec.masking import MASK, masked, masked_text

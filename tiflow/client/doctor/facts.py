@@ -9,17 +9,17 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
+from tiflow.base.clock import proven_offset_ms
+from tiflow.base.values import is_loopback
 from tiflow.client.doctor.machine import Machine
-from tiflow.clock import proven_offset_ms
 from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
-from tiflow.rpc.channel import MasterChannel
 from tiflow.rpc.host import host_info
 from tiflow.rpc.status import is_unknown_method
+from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security.principal import Principal
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 from tiflow.spec.views import ClusterInfo, ExecutorInfo, MasterInfo
-from tiflow.values import is_loopback
 
 CONTACT_S = 3.0  #: time limit for a master's own status
 ANSWER_S = 5.0  #: the same for questions that it passes on

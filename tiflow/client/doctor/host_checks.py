@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
+from tiflow.base.terminal import size
+from tiflow.base.values import OFFSET_MS_MAX, show_offset
 from tiflow.client.doctor.facts import Facts
 from tiflow.client.doctor.results import CLIENT, EXECUTOR, MACHINE, MASTER, Result
 from tiflow.spec.diagnosis import FAIL, OK, OLD_RELEASE, UNKNOWN, WARN, HostInfo
-from tiflow.terminal import size
-from tiflow.values import OFFSET_MS_MAX, show_offset
 
 CLOCK_FAIL_MS = 60_000  #: new certificates are refused, and schedules are off by a whole minute
 DISK_WARN_BYTES = 1 << 30

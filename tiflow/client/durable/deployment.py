@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow import ids
+from tiflow.base import ids
 from tiflow.client import shipping
 from tiflow.client.client import Client
 from tiflow.client.durable import specs, submission

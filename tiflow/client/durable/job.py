@@ -9,13 +9,13 @@ from datetime import datetime, timedelta
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
+from tiflow.base.values import parse_duration_ms
 from tiflow.client.options import FollowUp, check_name
 from tiflow.client.task import pool_options
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import Limits, Millis
 from tiflow.spec.python import running
 from tiflow.spec.steps import NAME_CHARS_MAX, WAIT_MS_MAX
-from tiflow.values import parse_duration_ms
 
 if TYPE_CHECKING:
     from tiflow.client.handle import JobHandle

@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from tiflow import terminal
+from tiflow.base import terminal
 from tiflow.client import submission
 from tiflow.client.client import Client
 from tiflow.client.durable import specs

@@ -11,11 +11,12 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
-from tiflow.exec import layout
-from tiflow.exec.guardian_protocol import Message
-from tiflow.exec.sandbox import landlock, linux, namespaces, seccomp
+from tiflow.exec.data import layout
+from tiflow.exec.linux import syscalls
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.task_user import TaskUser
+from tiflow.exec.sandbox import landlock, namespaces, seccomp
 from tiflow.exec.sandbox.policy import Policy
-from tiflow.exec.task_user import TaskUser
 
 BUILT_S_MAX = 5.0  #: time after which a box is built again, because hidden paths and their neighbors may have changed
 BUILT_MAX = 64
@@ -34,11 +35,11 @@ class Sandbox:
         self._rules = -1  #: of Landlock, if all boxes have the same
         if policy.landlock and (policy.mounts or not policy.hidden):
             self._rules = landlock.ruleset(policy.landlock)
-        capabilities = linux.capabilities()
+        capabilities = syscalls.capabilities()
         self._drops_capabilities = policy.level != "off" and (policy.in_user_namespace or bool(capabilities))
-        self._capabilities = capabilities & ~linux.ESCAPING if os.geteuid() == 0 else 0
+        self._capabilities = capabilities & ~syscalls.ESCAPING if os.geteuid() == 0 else 0
         if policy.level != "off":
-            linux.forbid_new_privileges()
+            syscalls.forbid_new_privileges()
         if policy.seccomp:
             seccomp.refuse(seccomp.DANGEROUS, executor if "signals" in policy.missing else ())
 
@@ -81,7 +82,7 @@ class Sandbox:
             if policy.seccomp and box["uid"] != self._user.uid:  # tasks with their own uids may be hostile
                 seccomp.refuse(seccomp.BLOCKING)
         elif self._drops_capabilities:
-            linux.keep_capabilities(self._capabilities)
+            syscalls.keep_capabilities(self._capabilities)
         if policy.landlock:
             landlock.restrict(rules)
         elif policy.seccomp:

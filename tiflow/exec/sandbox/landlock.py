@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import PurePosixPath
 
-from tiflow.exec.sandbox.linux import checked, syscall
+from tiflow.exec.linux.syscalls import checked, syscall
 
 ABI_MIN = 2  #: Linux 5.19. Before it, no file could be moved to another directory
 ABI_TRUNCATE, ABI_SIGNALS = 3, 6  #: Linux 6.2 and 6.12

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Never
 
-from tiflow.exec import procs
-from tiflow.exec.sandbox.linux import checked, libc, setns, unshare
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.syscalls import checked, libc, setns, unshare
 
 _NEW_MOUNTS, _NEW_IPC, _NEW_USER, _NEW_PIDS, _NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x20000000, 0x40000000
 _READ_ONLY, _NO_SUID, _NO_DEV, _NO_EXEC, _REMOUNT, _BIND, _RECURSIVE, _SLAVE = 1, 2, 4, 8, 32, 4096, 1 << 14, 1 << 19

@@ -6,7 +6,8 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from tiflow.exec.sandbox import landlock, linux, namespaces, seccomp
+from tiflow.exec.linux import syscalls
+from tiflow.exec.sandbox import landlock, namespaces, seccomp
 
 #: what each level adds to the one before it
 PROMISES = {
@@ -119,7 +120,7 @@ def decide(wish: Wish, kernel: Kernel) -> Policy:
 
 def measure(*, changes_user: bool) -> Kernel:
     """Try each means in a child. This process must have a single thread. `changes_user`: tasks get another uid."""
-    is_privileged = bool(linux.capabilities() >> linux.CAP_SYS_ADMIN & 1)
+    is_privileged = bool(syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1)
 
     def with_mounts() -> None:
         namespaces.create(with_user=not is_privileged)
@@ -145,7 +146,7 @@ def _works(attempt: Callable[[], object]) -> bool:
         try:
             with suppress(OSError):
                 os.setsid()
-                linux.forbid_new_privileges()
+                syscalls.forbid_new_privileges()
                 attempt()
                 os._exit(0)
         finally:

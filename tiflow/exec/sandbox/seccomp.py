@@ -6,7 +6,7 @@ import os
 import struct
 from collections.abc import Collection, Iterator
 
-from tiflow.exec.sandbox.linux import checked, syscall
+from tiflow.exec.linux.syscalls import checked, syscall
 
 #: AUDIT_ARCH of x86-64, i386, ARM64 and ARM. A 64-bit kernel also runs 32-bit programs, which have other numbers
 _ARCHITECTURES = (0xC000003E, 0x40000003, 0xC00000B7, 0x40000028)

@@ -6,11 +6,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from tiflow.base.shared_store import check_url
+from tiflow.base.toml import check_keys
 from tiflow.errors import InvalidArgument
-from tiflow.shared_store import check_url
 from tiflow.spec.parse import parse_selector
 from tiflow.spec.validate import check_selector
-from tiflow.toml import check_keys
 
 
 class CvsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):

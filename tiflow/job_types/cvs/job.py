@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from msgspec import Struct, convert, to_builtins
 
+from tiflow.base.terminal import size
 from tiflow.framework import Final, JobMaster, Request, Worker, WorkerSpec, WorkerView
 from tiflow.job_types.cvs.config import CvsConfig, local_path
 from tiflow.job_types.cvs.copying import Done
@@ -15,7 +16,6 @@ from tiflow.job_types.cvs.ends import open_source
 from tiflow.job_types.cvs.members import PAGE, READER, Reader, Writer, ask_reader
 from tiflow.job_types.cvs.tree import DIRECTORY, Entry, Found, Shard, Unlisted, shards, walk
 from tiflow.spec.model import RetryPolicy
-from tiflow.terminal import size
 
 SHARDS_PER_WRITER = 2  #: shards that are assigned to a writer at the same time
 READY_MAX = 16  #: shards that wait for a writer

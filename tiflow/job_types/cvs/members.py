@@ -9,13 +9,13 @@ from typing import Any
 
 from msgspec import convert, msgpack, to_builtins
 
+from tiflow.base.parts import in_parts
 from tiflow.errors import NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework import Member, Request, Response, Worker
 from tiflow.job_types.cvs.config import CvsConfig
 from tiflow.job_types.cvs.copying import check_path, copy_shard
 from tiflow.job_types.cvs.ends import Fetched, Source, open_source, open_target
 from tiflow.job_types.cvs.tree import FILE, Entry, Found, Shard, walk
-from tiflow.parts import in_parts
 
 PAGE = 2_000  #: entries in one response of a reader
 FETCH_BYTES = 4 << 20  #: size of the contents that a writer requests at once

@@ -5,11 +5,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from tiflow.base.toml import check_keys, type_error
+from tiflow.base.values import parse_address, parse_duration_ms, show
 from tiflow.errors import InvalidArgument
 from tiflow.framework.port import WORKERS_MAX
 from tiflow.job_types.fake.protocol import KEY
-from tiflow.toml import check_keys, type_error
-from tiflow.values import parse_address, parse_duration_ms, show
 
 HOUR_MS = 3_600_000
 COUNT_MAX = 1 << 53

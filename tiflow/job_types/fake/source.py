@@ -27,9 +27,9 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from tiflow.base.values import format_address, parse_address
 from tiflow.errors import InvalidArgument
 from tiflow.job_types.fake.protocol import KEY, PAGE, VALUE_BYTES_MAX, Change
-from tiflow.values import format_address, parse_address
 
 KEYS_MAX = 10_000
 EVENTS_MAX = 1_000_000  #: changes of all keys that are not forgotten; at this limit, new ones are rejected

@@ -11,8 +11,8 @@ from urllib.parse import quote
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.values import format_address
 from tiflow.job_types.fake.protocol import BODY_BYTES_MAX, Change
-from tiflow.values import format_address
 
 RESPONSE_S = 5.0  #: timeout of a response, in addition to the time that the source may wait for changes
 HEAD_BYTES_MAX = 16 << 10

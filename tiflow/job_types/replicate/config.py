@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta, Struct, field
 
+from tiflow.base.toml import suggest, type_error
 from tiflow.errors import InvalidArgument
 from tiflow.job_types.replicate.binlog.position import parse_gtids
 from tiflow.spec.parse import parse_selector
 from tiflow.spec.validate import check_selector
-from tiflow.toml import suggest, type_error
 
 ROW_EVENTS = ("insert", "update", "delete")
 SCHEMA_EVENTS = (

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec import Struct, field
 
-from tiflow import terminal
+from tiflow.base import terminal
 from tiflow.errors import ResourceExhausted
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key
 from tiflow.spec.model import Blob

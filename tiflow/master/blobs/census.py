@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
 
+from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.catalog import Catalog, Entry
-from tiflow.master.slices import in_slices
-from tiflow.sched.state import State
+from tiflow.sched.state.commit import State
 from tiflow.spec.blobs import Key
 
 #: a blob is `degraded` if it has too few copies, and `lost` if no running holder has one

@@ -6,7 +6,7 @@ Every master counts them by the times in the log, so the numbers survive a chang
 from collections import Counter
 from itertools import accumulate
 
-from tiflow.sched.draft import Draft
+from tiflow.sched.state.draft import Draft
 from tiflow.spec.overview import Throughput
 
 PERIOD_MS = 10_000

@@ -4,15 +4,15 @@ from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from typing import Any
 
-from tiflow.master.blobs.keeper import Keeper
-from tiflow.master.session import Session
-from tiflow.master.slices import in_slices
-from tiflow.master.views import executor_state
-from tiflow.metrics import Page
+from tiflow.daemon.metrics import Page
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.blobs.replicator import Keeper
+from tiflow.master.leader.session import Session
+from tiflow.master.views.jobs import executor_state
 from tiflow.raft.node import RaftNode
-from tiflow.sched.model import JobState
-from tiflow.sched.scaling import Demands
-from tiflow.sched.state import State
+from tiflow.sched.plan.scaling import Demands
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import JobState
 from tiflow.spec.model import GROUP_LABEL, ExecutorGroup
 
 HOLDERS_SHOWN_MAX = 10  #: executors with the most data

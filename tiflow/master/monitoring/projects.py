@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from heapq import nlargest
 from typing import Final
 
-from tiflow.metrics import DURATION_S, Histogram, Page
-from tiflow.sched.model import JOB_TERMINAL
-from tiflow.sched.state import State
+from tiflow.daemon.metrics import DURATION_S, Histogram, Page
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.spec.model import DEFAULT_PROJECT
 
 OTHER: Final = "other"

@@ -4,9 +4,9 @@ import random
 from itertools import islice
 from typing import Final
 
-from tiflow.master.placing import Placing
-from tiflow.master.slices import in_slices
-from tiflow.sched.state import State
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.leader.placing import Placing
+from tiflow.sched.state.commit import State
 from tiflow.spec.views import Explanation
 
 INTERVAL_S: Final = 10.0

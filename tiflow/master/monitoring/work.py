@@ -9,14 +9,14 @@ from typing import Any
 
 import structlog
 
+from tiflow.daemon.metrics import DURATION_S, Histogram, Page
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.projects import OUTCOMES, ProjectMetrics
-from tiflow.metrics import DURATION_S, Histogram, Page
-from tiflow.sched import commands
-from tiflow.sched.draft import Draft
-from tiflow.sched.model import Group, Job, Placement, group_spec, job_state
-from tiflow.sched.state import State
-from tiflow.sched.tables import GroupKey
+from tiflow.sched.state import commands
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Group, Job, Placement, group_spec, job_state
+from tiflow.sched.state.tables import GroupKey
 from tiflow.spec.model import MASTER_GROUP
 
 _OLD_JOBS = (commands.RestoreJob, commands.UnarchiveJob)  #: they add jobs whose events were counted before

@@ -1,0 +1,81 @@
+"""Reads TOML files, and describes mistakes in them by key and in terms of TOML."""
+
+import difflib
+import re
+import tomllib
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, TypeAlias, get_args
+
+import msgspec
+from msgspec import Struct
+
+from tiflow.base.values import show
+from tiflow.errors import InvalidArgument
+
+Where: TypeAlias = Callable[[str], str]  #: maps a key to its name in errors: `--addr` or `conf/master.toml: addr`
+
+
+def read_toml(path: str, key: str) -> dict[str, Any]:
+    """Read a TOML file. Raises InvalidArgument if it cannot be read or is not TOML."""
+    try:
+        return tomllib.loads(Path(path).read_text(encoding="utf-8-sig"))
+    except OSError as error:
+        raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); name an existing file") from None
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"{path}: is not UTF-8 text; write it as TOML") from None
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidArgument(f"{path}: is not TOML: {error}; strings need quotes, and tables a [name]") from None
+
+
+def check_keys(tree: Mapping[str, Any], kind: type[Struct], path: str, prefix: str = "") -> None:
+    """Raise InvalidArgument for a key that `kind` does not have, and suggest a similar one."""
+    known = {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+    for key, value in tree.items():
+        if key not in known:
+            raise InvalidArgument(f"{path}: unknown key {prefix}{key} = {show(value)}; {suggest(key, known, prefix)}")
+        for inner in (known[key], *get_args(known[key])):  # the type itself, or the members of a union with None
+            if isinstance(value, dict) and isinstance(inner, type) and issubclass(inner, Struct):
+                check_keys(value, inner, path, f"{prefix}{key}.")
+
+
+def suggest(key: str, known: Iterable[str], prefix: str = "") -> str:
+    """Return `did you mean …?`, or the list of known names if none is similar."""
+    names = list(known)
+    near = difflib.get_close_matches(key.replace("_", "-"), names, n=1)
+    if near:
+        return f"did you mean {prefix}{near[0]}?"
+    return f"known keys are {', '.join(prefix + name for name in names)}"
+
+
+def type_error(error: msgspec.ValidationError, tree: Any, where: Where) -> InvalidArgument:
+    """Convert an error of msgspec into terms of TOML, with the key and its value."""
+    text, _, at = str(error).partition(" - at `$")
+    text = text.replace(" | null`", "`")  # TOML has no null: a key is omitted instead
+    at = at.removesuffix("`").removeprefix(".")
+    value: Any = tree
+    for part in re.findall(r"[^.\[\]]+", at):
+        if isinstance(value, list) and part.isdigit():
+            value = value[int(part)]
+        elif isinstance(value, dict):
+            value = value.get(part)
+    for name, words in _TYPES.items():
+        text = text.replace(f"`{name}`", words)
+    wanted = re.sub(r"^Expected (.*), got .*$", r"must be \1", text)
+    if "..." in at:  # a value in a table: msgspec does not name its key
+        at = at.split("[")[0].removesuffix("....").removesuffix("...")
+        return InvalidArgument(f"{where(at)} = {show(tree.get(at))}: each value {wanted}")
+    return InvalidArgument(f"{where(at)} = {show(value)}: {wanted}")
+
+
+_TYPES = {
+    "str | object": "a name in quotes, or a table",
+    "str | object | array": "a string in quotes, a list or a table",
+    "object | array": "a list in brackets, or a table",
+    "str": "a string in quotes",
+    "int": "a whole number",
+    "float": "a number",
+    "bool": "true or false",
+    "array": "a list in brackets",
+    "object": "a table",
+}

@@ -1,0 +1,66 @@
+"""The event loop and the gRPC polling of masters and executors, chosen for low latency.
+
+Waiting for sockets is most of the latency of Raft and of dispatch. The measurements are in
+docs/decisions/0023-a-faster-event-loop-for-masters.md.
+"""
+
+import asyncio
+import os
+from collections.abc import Coroutine
+from typing import Any, Final, TypeVar
+
+import uvloop
+
+from tiflow.daemon.tasks import supervise
+
+T = TypeVar("T")
+
+#: selects gRPC's older polling, in which the thread that waits for a socket also reads from it. The newer one passes
+#: the data to another thread first. Up to grpcio 1.79, Python had only the older one.
+GRPC_EXPERIMENTS: Final = "-event_engine_client,-event_engine_listener"
+TIMER_STEP_S: Final = 0.001  #: resolution of the timers of uvloop, which may fire this much too early
+
+
+def prepare_grpc() -> None:
+    """Choose how gRPC polls in this process, unless GRPC_EXPERIMENTS is set. Call this before grpc is imported."""
+    os.environ.setdefault("GRPC_EXPERIMENTS", GRPC_EXPERIMENTS)
+
+
+def run(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine like `asyncio.run`, but on uvloop, and with the supervisor of background tasks."""
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        return runner.run(supervise(main))
+
+
+class Wakeup:
+    """Wakes one task that checks for work in a loop. It is cheaper than an Event with a timeout, because successive
+    waits share a timer; so a wait may end early."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiter: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = 0.0
+
+    def set(self) -> None:
+        """End the current wait, or the next one."""
+        self._is_set = True
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until `set` was called since the last wait, at most `timeout_s`."""
+        if not self._is_set:
+            loop = asyncio.get_running_loop()
+            due_s = loop.time() + timeout_s
+            if self._timer is None or due_s < self._due_s - TIMER_STEP_S:
+                if self._timer is not None:
+                    self._timer.cancel()
+                self._timer, self._due_s = loop.call_later(timeout_s + TIMER_STEP_S, self._on_timer), due_s
+            self._waiter = loop.create_future()
+            await self._waiter
+        self._is_set = False
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.set()

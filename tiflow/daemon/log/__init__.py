@@ -1,0 +1,20 @@
+"""Log lines with a time, a level, the name of an event, and fields, written to stderr or to a file.
+
+Long-running processes import this package before any other that logs.
+"""
+
+import importlib
+import sys
+
+if "structlog" not in sys.modules and "rich" not in sys.modules:
+    # structlog would load rich, which takes 5 MiB and 50 ms at each start, for tracebacks that are not used here
+    sys.modules["rich"] = None  # type: ignore[assignment]
+    try:
+        importlib.import_module("structlog")
+    finally:
+        del sys.modules["rich"]
+
+from tiflow.daemon.log.background import capture_grpc, dropped_lines, finish, in_background, recent_lines
+from tiflow.daemon.log.lines import configure
+
+__all__ = ["capture_grpc", "configure", "dropped_lines", "finish", "in_background", "recent_lines"]

@@ -1,0 +1,101 @@
+"""The agent's input (assignments) and output (actions)."""
+
+from typing import TypeAlias
+
+from msgspec import Raw, Struct
+
+from tiflow.exec.agent.mask import Mask
+from tiflow.spec.model import GroupSpec
+from tiflow.spec.packs import Pack
+
+
+class Assignment(Struct, frozen=True):
+    """Tasks [start, stop) of a group that the leader placed on this executor."""
+
+    placement: int
+    job_id: str
+    job_uid: int
+    spec: GroupSpec  #: without its items
+    start: int
+    stop: int
+    attempt: int
+    items: tuple[Raw, ...] = ()  #: items of [start, stop); empty: tasks get their index
+    left: bytes = b""  #: little-endian bit mask of the tasks that have not ended; empty: all
+    tentative: bool = False  #: whether it is released if it waits while all slots run long tasks
+    traceparents: dict[int, str] = {}  #: W3C trace contexts of the sampled tasks, by index
+    secrets: dict[str, str] = {}  #: values of `spec.secrets`, by variable
+    project: str = ""
+    is_ready: bool = True  #: whether the tasks can start; see `preparing`
+    blob_dir: str = ""  #: directory in which tasks can read the blobs of `spec.attachments`, by their SHA-256
+    packs: tuple[Pack, ...] = ()  #: the files of the tasks; see `task_files`
+    reserve_bytes: int = 0  #: disk space that the copies of these files must leave free
+    variables: dict[str, str] = {}  #: environment variables that the preparation has added
+    gid: int = 0  #: further group that the tasks need; see `project_groups`
+    failures: int = 0  #: earlier attempts that have failed
+    job_key: str = ""  #: of a durable job; the keys of its steps begin with it
+
+    def mask(self) -> Mask:
+        return Mask(self.spec.secrets, self.secrets)
+
+    @property
+    def group(self) -> str:
+        return self.spec.name
+
+    @property
+    def start_in_copy(self) -> str | None:
+        """Where tasks start in their copy of the client's files; None: they have none."""
+        files = self.spec.files
+        return files.start if files is not None and files.has_directory else None
+
+
+class EndedAttempt(Struct, frozen=True):
+    """Adjacent tasks that have run, with the same end."""
+
+    assignment: Assignment
+    assigned_at: float
+    start: int
+    tasks: int
+    kind: str
+    run_us: int
+    error: str
+    exit_code: int | None
+    cpu_us: int = 0
+    memory_bytes: int = 0
+
+
+class Run(Struct, frozen=True):
+    """Start tasks [start, stop) of a placement in a slot."""
+
+    slot: int
+    number: int  #: number of the batch; events with another number are stale
+    assignment: Assignment
+    start: int
+    stop: int
+    items: tuple[Raw, ...]  #: items of [start, stop); empty: tasks get their index
+
+
+class Skip(Struct, frozen=True):
+    """Start no further tasks of the slot's batch."""
+
+    slot: int
+    number: int
+
+
+class Terminate(Struct, frozen=True):
+    """Ask the process in the slot to stop: with SIGTERM, or with a message that has the reason, for a member."""
+
+    slot: int
+    reason: str = ""  #: canceled, paused, drained, timeout
+
+
+class Kill(Struct, frozen=True):
+    """Kill the process in the slot (SIGKILL)."""
+
+    slot: int
+
+
+class KillAll(Struct, frozen=True):
+    """Kill the processes in all slots, then call `Agent.all_killed`."""
+
+
+Action: TypeAlias = Run | Skip | Terminate | Kill | KillAll

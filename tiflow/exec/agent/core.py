@@ -1,0 +1,687 @@
+"""The executor's decisions, as a pure state machine: each method takes an event and returns the actions to perform.
+
+The leader assigns placements (ranges of tasks of one group); the agent splits them into batches for its slots and
+reports how the tasks end. An agent that gets no lease grant from the leader for one TTL kills its tasks, so that
+the leader can start them on other executors shortly afterwards.
+
+    waiting ──fill──▶ in a slot ──succeeded, failed──▶ reported ──acknowledged──▶ forgotten
+       │                  └──skipped, worker died──▶ waiting again (not started)
+       └──revoked──▶ canceled        └──drained──▶ released
+
+Invariants: all slots are empty once the lease has expired; at most `slots` batches run, plus one for each batch whose
+task is blocked, waiting for other jobs; each task of a placement is reported as ended once.
+
+`now` is in seconds of a monotonic clock that includes the time during which the machine was suspended.
+
+Source: Gray & Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache
+consistency" (1989).
+"""
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Unpack
+
+from msgspec import Struct
+
+from tiflow.exec.agent.actions import Action, Assignment, EndedAttempt, Kill, KillAll, Run, Skip, Terminate
+from tiflow.exec.agent.batch_size import Key, Paces
+from tiflow.exec.agent.outbox import Outbox, Used
+from tiflow.spec.failures import cut
+from tiflow.spec.model import NOT_STARTED, Call, Command, Framework, Result
+
+STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
+#: A backlog should last 0.1 s. If it has more than LARGE_BACKLOG tasks per slot after STALE_S, they are released.
+LARGE_BACKLOG, STALE_S = 512, 3.0
+TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
+#: worker processes of a placement that may die in a row while no task runs; then the next task fails
+DEATHS_BETWEEN_TASKS_MAX = 3
+
+
+class _Placement(Struct):
+    assignment: Assignment
+    waiting: deque[tuple[int, int]]  #: ranges of tasks that are in no slot, ascending
+    assigned_at: float
+    ending: str = ""  #: canceled, released or forgotten: no further task starts; "": active
+    stop_reason: str = ""  #: reason that a member gets for `ending`: canceled, paused or drained
+    revoked: frozenset[int] = frozenset()  #: single canceled tasks; the others continue
+
+
+class _Batch(Struct):
+    """A batch in a slot."""
+
+    number: int
+    placement: _Placement
+    start: int
+    next: int  #: first task that is not known to have ended
+    stop: int
+    current: int  #: running task, as far as is known
+    since: float  #: start time of `current`
+    check_at: float  #: when to check whether `current` must be reported as started
+    seen: bool = False  #: whether the worker has reported `current`; else it is inferred from the ended tasks
+    reported_index: int = -1  #: last task that was reported as started; -1: none
+    reason: str = ""  #: why it is being stopped: timeout, or the `ending` of its placement; "": not being stopped
+    kill_at: float | None = None
+    run_us: int = 0  #: total run time of the ended tasks
+    truncate_at: float | None = None  #: when the tasks after `current` can be taken back, since they cannot start
+
+    @property
+    def timeout_s(self) -> float:
+        return self.placement.assignment.spec.timeout_ms / 1_000
+
+
+class Agent:
+    def __init__(self, slots: int) -> None:
+        self.outbox = Outbox()
+        self.ended: list[EndedAttempt] = []  #: for `exec.attempts`; the caller empties it
+        self.lease_until = float("-inf")  #: end of the lease; no task runs after it
+        self.lapsed = False  #: whether the incarnation is over, so that the executor must register again
+        self.draining = False
+        self.unhealthy = ""  #: why no task may start now, for example a full disk; "": healthy
+        self._killing = False  #: whether a KillAll is in progress
+        self._slots = slots
+        self._batches: list[_Batch | None] = [None] * slots  #: by slot; longer than `slots` once tasks were blocked
+        self._blocked: dict[int, set[int]] = {}  #: placement → tasks that wait for other jobs
+        self._placements: dict[int, _Placement] = {}
+        self._paces = Paces()
+        self._deaths: dict[int, int] = {}  #: placement → worker processes that died in a row while no task ran
+        self._number = 0
+
+    # ---- messages of the leader
+
+    def grant(self, until: float, now: float) -> list[Action]:
+        """Extend the lease to `until`: one TTL after the acknowledged heartbeat was sent."""
+        actions = self._check_lease(now)
+        if not (self._killing or self.lapsed):  # else the grant is for an incarnation that is over
+            self.lease_until = max(self.lease_until, until)
+        return actions + self._fill(now)
+
+    def assign(self, assignments: Iterable[Assignment], now: float) -> list[Action]:
+        """Accept placements. Those that are known already are ignored."""
+        actions = self._check_lease(now)
+        if self.lapsed:
+            return actions
+        reported = self.outbox.placements()
+        for assignment in assignments:
+            if assignment.placement not in self._placements and assignment.placement not in reported:
+                waiting = deque(_left(assignment))
+                if waiting:
+                    placement = self._placements[assignment.placement] = _Placement(assignment, waiting, now)
+                    if self.draining or self.unhealthy:  # the leader did not know that yet
+                        self._end_waiting(placement, "released")
+        return actions + self._fill(now)
+
+    def refuse(self, placement_id: int, start: int, stop: int, error: str) -> None:
+        """Fail tasks whose assignment cannot be decoded; they can be retried on a newer executor."""
+        if not self.lapsed:
+            self.outbox.ended(placement_id, start, stop, "failed", error=error)
+
+    def revoke(self, placement_ids: Iterable[int], now: float, why: str = "canceled") -> list[Action]:
+        """Cancel the waiting tasks and stop the running ones. `why`, for members: canceled, paused, drained or
+        restarted."""
+        actions = self._check_lease(now)
+        for placement_id in placement_ids:
+            placement = self._placements.get(placement_id)
+            if placement is not None:
+                placement.ending, placement.stop_reason = placement.ending or "canceled", placement.stop_reason or why
+                self._end_waiting(placement, "canceled")
+                actions += self._stop(placement, placement.assignment.spec.grace_ms / 1_000, now)
+        return actions + self._fill(now)
+
+    def revoke_tasks(
+        self, placement_id: int, indexes: Iterable[int], now: float, why: str = "canceled"
+    ) -> list[Action]:
+        """Cancel some tasks of a placement; the others continue. If the next task of the batch runs by the time the
+        signal arrives, it is reported as canceled, too, and the leader places it again."""
+        actions = self._check_lease(now)
+        placement = self._placements.get(placement_id)
+        if placement is None:
+            return actions + self._fill(now)
+        placement.revoked |= frozenset(indexes)
+        self._cancel_revoked(placement)
+        grace_s = placement.assignment.spec.grace_ms / 1_000
+        for slot, batch in enumerate(self._batches):
+            if (
+                batch is None
+                or batch.placement is not placement
+                or placement.revoked.isdisjoint(range(batch.next, batch.stop))
+            ):
+                continue
+            if batch.current in placement.revoked:
+                actions += self._stop_slot(slot, batch, "canceled", grace_s, now, why)
+            else:
+                actions.append(Skip(slot, batch.number))  # revoked tasks are canceled when the batch has ended
+        return actions + self._fill(now)
+
+    def forget(self, placement_ids: Sequence[int], now: float) -> list[Action]:
+        """Kill and forget placements that the leader does not know, without reporting their tasks."""
+        actions = self._check_lease(now)
+        self.outbox.forget(placement_ids)
+        for placement_id in placement_ids:
+            placement = self._placements.pop(placement_id, None)
+            if placement is not None:
+                placement.ending = "forgotten"
+                placement.waiting.clear()
+                actions += self._stop(placement, 0, now)
+        return actions + self._fill(now)
+
+    def block(self, tasks: Iterable[tuple[int, int]], now: float) -> list[Action]:
+        """Set the blocked tasks, which wait for other jobs, as (placement, index) pairs.
+
+        Each of them lets one more batch run. When a blocked task continues, no batch is stopped, and no new one
+        starts until a slot is free. The tasks after it in its batch are taken back and run in another slot."""
+        actions = self._check_lease(now)
+        self._blocked.clear()
+        for placement_id, index in tasks:
+            self._blocked.setdefault(placement_id, set()).add(index)
+        for slot, batch in enumerate(self._batches):
+            if (
+                batch is not None
+                and batch.truncate_at is None
+                and batch.next + 1 < batch.stop
+                and self._is_blocked(batch)
+            ):
+                batch.truncate_at = now + TRUNCATE_AFTER_S
+                actions.append(Skip(slot, batch.number))
+        return actions + self._fill(now)
+
+    def acknowledge(self, seq: int) -> None:
+        """Drop the reports up to batch `seq`: they are committed."""
+        self.outbox.acknowledge(seq)
+
+    def begin_incarnation(self) -> None:
+        """Start a new incarnation after `expire`, once everything is killed."""
+        assert not self._killing, "registering proves to the leader that no task runs here"
+        self.lapsed = False
+
+    def expire(self) -> list[Action]:
+        """End the incarnation: kill and forget all tasks."""
+        self.lapsed = True
+        self.lease_until = float("-inf")
+        self._placements.clear()
+        self._blocked.clear()
+        self._deaths.clear()
+        self.outbox.clear()
+        self._batches = [None] * len(self._batches)
+        if self._killing:
+            return []
+        self._killing = True
+        return [KillAll()]
+
+    def set_health(self, problem: str, now: float) -> list[Action]:
+        """Start no tasks while there is a `problem`, and release those that have not started. Empty: healthy."""
+        actions = self._check_lease(now)
+        is_new, self.unhealthy = bool(problem and not self.unhealthy), problem
+        return actions + (self._release_waiting() if is_new else self._fill(now))
+
+    # ---- preparation of assignments that are not ready
+
+    def prepared(self, assignment: Assignment, now: float) -> list[Action]:
+        """Replace an assignment by one that is ready."""
+        actions = self._check_lease(now)
+        if (placement := self._placements.get(assignment.placement)) is not None:
+            placement.assignment, placement.assigned_at = assignment, now
+        return actions + self._fill(now)
+
+    def not_prepared(self, placement_id: int, error: str, *, final: bool) -> None:
+        """Fail the tasks of an assignment that cannot become ready or, without an `error`, release them."""
+        if (placement := self._placements.pop(placement_id, None)) is not None:
+            kind, code = ("failed", NOT_STARTED) if error else ("released", 0)
+            for start, stop in placement.waiting:
+                self.outbox.ended(placement_id, start, stop, kind, error=error, exit_code=code, final=final)
+
+    # ---- events of the slots; `used`: cpu_us of all the tasks together, memory_bytes of the largest
+
+    def succeeded(
+        self, slot: int, number: int, results: Sequence[Result], run_us: int, now: float, **used: Unpack[Used]
+    ) -> list[Action]:
+        """Record that the next `len(results)` tasks of the batch succeeded, in `run_us` together."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None and results:
+            if batch.placement.ending != "forgotten":
+                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, results, run_us, **used)
+            self._record(batch, len(results), "succeeded", run_us, used)
+            self._advance(batch, len(results), run_us, now)
+        return actions
+
+    def failed(
+        self, slot: int, number: int, error: str, final: bool, run_us: int, now: float, **used: Unpack[Used]
+    ) -> list[Action]:
+        """Record that the next task of the batch failed."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            self._report(batch, batch.next, batch.next + 1, "failed", error=error, final=final, run_us=run_us, **used)
+            self._record(batch, 1, "failed", run_us, used, error)
+            self._advance(batch, 1, run_us, now)
+        return actions
+
+    def stopped(
+        self, slot: int, number: int, run_us: int, now: float, *, leaves: bool = False, **used: Unpack[Used]
+    ) -> list[Action]:
+        """Record that the next task of the batch was stopped; its worker process exits, too. `leaves`: it has stopped
+        by itself, to continue in another attempt."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            kind, error = ("released", "") if leaves and not batch.reason else _outcome(batch, "stopped")
+            self._report(batch, batch.next, batch.next + 1, kind, error=error, run_us=run_us, **used)
+            self._record(batch, 1, kind, run_us, used, error)
+            self._advance(batch, 1, run_us, now)
+        return actions
+
+    def batch_ended(self, slot: int, number: int, now: float) -> list[Action]:
+        """Free the slot of a worker process that has completed its batch, or skipped the rest of it."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            self._paces.measure(pace_key(batch.placement.assignment), batch.next - batch.start, batch.run_us)
+            self._free_slot(slot, batch)
+        return actions + self._fill(now)
+
+    def worker_died(
+        self, slot: int, number: int, running: int | None, error: str, now: float, **used: Unpack[Used]
+    ) -> list[Action]:
+        """Free the slot of a worker process that died during the task `running`; None: between two tasks. The rest
+        of the batch had not started."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            placement_id, exit_code = batch.placement.assignment.placement, 0
+            if running is None and not batch.reason:
+                self._deaths[placement_id] = self._deaths.get(placement_id, 0) + 1
+                if self._deaths[placement_id] >= DEATHS_BETWEEN_TASKS_MAX:
+                    running, exit_code = batch.next, NOT_STARTED
+            else:
+                self._deaths.pop(placement_id, None)
+            if running is not None and running == batch.next < batch.stop:
+                kind, text = _outcome(batch, error)
+                ran_s = now - batch.since if batch.seen and batch.current == batch.next else 0.0
+                run_us = int(ran_s * 1e6)
+                self._record(batch, 1, kind, run_us, used, text)
+                self._report(
+                    batch, batch.next, batch.next + 1, kind, error=text, exit_code=exit_code, run_us=run_us, **used
+                )
+                batch.next += 1
+            self._free_slot(slot, batch)
+        return actions + self._fill(now)
+
+    def command_ended(
+        self,
+        slot: int,
+        number: int,
+        exit_code: int,
+        error: str,
+        final: bool,
+        run_us: int,
+        now: float,
+        *,
+        result: Result | None = None,
+        last_line: str = "",
+        **used: Unpack[Used],
+    ) -> list[Action]:
+        """Report the end of a command or member and free its slot. An empty `error` means success. `last_line`:
+        of its stderr."""
+        actions = self._check_lease(now)
+        batch = self._batch_in(slot, number)
+        if batch is not None:
+            kind, text = _outcome(batch, error) if error or batch.reason else ("succeeded", "")
+            text = cut(f"{text}: {last_line}") if text and last_line else text
+            has_code = exit_code != NOT_STARTED and isinstance(batch.placement.assignment.spec.work, Command)
+            self._record(batch, 1, kind, run_us, used, text, exit_code if has_code else None)
+            if kind == "succeeded" and result is not None:
+                self.outbox.succeeded(batch.placement.assignment.placement, batch.next, [result], run_us, **used)
+            else:
+                self._report(
+                    batch,
+                    batch.next,
+                    batch.next + 1,
+                    kind,
+                    error=text,
+                    exit_code=exit_code,
+                    final=final,
+                    run_us=run_us,
+                    **used,
+                )
+            batch.next += 1
+            self._free_slot(slot, batch)
+        return actions + self._fill(now)
+
+    def all_killed(self, now: float) -> list[Action]:
+        """Note that a KillAll is complete."""
+        self._killing = False
+        return self._fill(now)
+
+    # ---- time
+
+    def tick(self, positions: Mapping[int, tuple[int, int, float]], now: float) -> list[Action]:
+        """Handle timeouts. `positions`: slot → (batch number, running task, its start time)."""
+        actions = self._check_lease(now)
+        for slot, (number, current, since) in positions.items():
+            batch = self._batch_in(slot, number)
+            if batch is not None and batch.next <= current < batch.stop:
+                batch.current, batch.since, batch.seen = current, since, True
+                if batch.truncate_at is not None and now >= batch.truncate_at and current + 1 < batch.stop:
+                    self._put_back(batch, current + 1)
+                    batch.stop = current + 1
+        for slot, batch in enumerate(self._batches):
+            if batch is not None:
+                actions += self._check_times(slot, batch, now)
+        return actions + self._fill(now)
+
+    def next_tick(self) -> float | None:
+        """Return when `tick` must be called next, if no other event comes first; None: never."""
+        times = []
+        for batch in self._batches:
+            if batch is not None:
+                times.append(self.lease_until)
+                if batch.reported_index != batch.current and not batch.reason:
+                    times.append(batch.check_at)
+                if batch.timeout_s and batch.seen and not batch.reason:
+                    times.append(batch.since + batch.timeout_s)
+                if batch.kill_at is not None:
+                    times.append(batch.kill_at)
+                if batch.truncate_at is not None and batch.current + 1 < batch.stop:
+                    times.append(batch.truncate_at)
+        return min(times, default=None)
+
+    # ---- shutdown
+
+    def drain(self, now: float) -> list[Action]:
+        """Start no more tasks, release the waiting ones, and stop members, which would run forever."""
+        actions = self._check_lease(now)
+        self.draining = True
+        actions += self._release_waiting()
+        for placement in list(self._placements.values()):
+            if isinstance(placement.assignment.spec.work, Framework):
+                placement.ending, placement.stop_reason = (
+                    placement.ending or "released",
+                    placement.stop_reason or "drained",
+                )
+                actions += self._stop(placement, placement.assignment.spec.grace_ms / 1_000, now)
+        return actions
+
+    def release(self, now: float) -> list[Action]:
+        """Drain, then stop and release the running tasks, too."""
+        actions = self.drain(now)
+        for placement in list(self._placements.values()):
+            placement.ending = placement.ending or "released"
+            actions += self._stop(placement, 0, now)
+        return actions
+
+    # ---- state
+
+    @property
+    def slots(self) -> int:
+        return self._slots
+
+    @property
+    def busy_slots(self) -> int:
+        return sum(batch is not None for batch in self._batches)
+
+    @property
+    def waiting_tasks(self) -> int:
+        return sum(stop - start for placement in self._placements.values() for start, stop in placement.waiting)
+
+    @property
+    def killing(self) -> bool:
+        return self._killing
+
+    def held(self) -> list[int]:
+        """Return the placements that have unfinished tasks or reports that are not committed yet."""
+        return list(dict.fromkeys([*self._placements, *self.outbox.placements()]))
+
+    def assignments(self) -> list[Assignment]:
+        """Return the assignments that have unfinished tasks."""
+        return [placement.assignment for placement in self._placements.values()]
+
+    def has(self, placement_id: int) -> bool:
+        """Whether a placement has unfinished tasks."""
+        return placement_id in self._placements
+
+    def jobs(self) -> set[int]:
+        """Return the uids of the jobs that have unfinished tasks here."""
+        waiting = {placement.assignment.job_uid for placement in self._placements.values()}
+        return waiting | {batch.placement.assignment.job_uid for batch in self._batches if batch is not None}
+
+    def runs(self, job_uid: int, group: str, index: int, attempt: int) -> bool:
+        """Whether this attempt may still write to its log."""
+        return any(
+            batch is not None
+            and batch.next <= index < batch.stop
+            and (
+                batch.placement.assignment.job_uid,
+                batch.placement.assignment.group,
+                batch.placement.assignment.attempt,
+            )
+            == (job_uid, group, attempt)
+            for batch in self._batches
+        )
+
+    # ---- internals
+
+    def _release_waiting(self) -> list[Action]:
+        for placement in list(self._placements.values()):
+            self._end_waiting(placement, "released")
+        return [Skip(slot, batch.number) for slot, batch in enumerate(self._batches) if batch is not None]
+
+    def _check_lease(self, now: float) -> list[Action]:
+        """Expire the incarnation when its lease is over: the leader may run its tasks on other executors."""
+        return self.expire() if now >= self.lease_until and self.busy_slots else []
+
+    def _fill(self, now: float) -> list[Action]:
+        if self._killing or self.draining or self.unhealthy or now >= self.lease_until:
+            return []
+        actions: list[Action] = []
+        waiting = (one for one in self._placements.values() if one.waiting and one.assignment.is_ready)
+        placement = next(waiting, None)
+        if placement is None:
+            return actions
+        free = self._slots - sum(batch is not None and not self._is_blocked(batch) for batch in self._batches)
+        self._batches += [None] * (free - self._batches.count(None))
+        for slot, batch in enumerate(self._batches):
+            if placement is None or free <= 0:
+                break
+            if batch is None:
+                actions.append(self._start(slot, placement, now))
+                free -= 1
+                if not placement.waiting:
+                    placement = next(waiting, None)
+        if placement is not None and not actions:
+            self._release_backlog(placement, now)
+        return actions
+
+    def _release_backlog(self, oldest: _Placement, now: float) -> None:
+        """Return the tasks that the leader has queued here by a wrong estimate: another slot may be free sooner."""
+        if now - oldest.assigned_at > STALE_S and self.waiting_tasks > LARGE_BACKLOG * self._slots:
+            for placement in [one for one in self._placements.values() if one.assignment.attempt == 1]:
+                self._end_waiting(placement, "released")
+        elif all(batch is None or batch.reported_index == batch.current for batch in self._batches):
+            for placement in [one for one in self._placements.values() if one.assignment.tentative]:
+                self._end_waiting(placement, "released")
+
+    def _is_blocked(self, batch: _Batch) -> bool:
+        """Whether the running task waits for other jobs. Blocked tasks that have ended meanwhile do not count."""
+        tasks = self._blocked.get(batch.placement.assignment.placement, ())
+        return any(batch.next <= index < batch.stop for index in tasks)
+
+    def _start(self, slot: int, placement: _Placement, now: float) -> Run:
+        start, end = placement.waiting.popleft()
+        stop = min(end, start + self._batch_tasks(placement.assignment))
+        if stop < end:
+            placement.waiting.appendleft((stop, end))
+        self._number += 1
+        self._batches[slot] = _Batch(self._number, placement, start, start, stop, start, now, now + STARTED_AFTER_S)
+        offset = placement.assignment.start
+        items = placement.assignment.items[start - offset : stop - offset]
+        return Run(slot, self._number, placement.assignment, start, stop, items)
+
+    def _batch_tasks(self, assignment: Assignment) -> int:
+        if isinstance(assignment.spec.work, Command | Framework):
+            return 1
+        return self._paces.batch_tasks(pace_key(assignment))
+
+    def _batch_in(self, slot: int, number: int) -> _Batch | None:
+        batch = self._batches[slot]
+        return batch if batch is not None and batch.number == number else None
+
+    def _advance(self, batch: _Batch, tasks: int, run_us: int, now: float) -> None:
+        batch.next += tasks
+        batch.run_us += run_us
+        assert batch.next <= batch.stop, f"batch {batch.number} ended more tasks than it has"
+        if batch.current < batch.next:
+            batch.current, batch.since, batch.seen = batch.next, now, False
+            batch.check_at = now + STARTED_AFTER_S
+
+    def _free_slot(self, slot: int, batch: _Batch) -> None:
+        """End a batch; its tasks that did not start wait again, or are released."""
+        self._batches[slot] = None
+        if batch.next < batch.stop:
+            self._put_back(batch, batch.next)
+        self._drop_if_done(batch.placement.assignment.placement)
+
+    def _put_back(self, batch: _Batch, start: int) -> None:
+        """Take the tasks of a batch from `start` on back: they wait again, or are released."""
+        placement = batch.placement
+        ending = placement.ending or ("released" if self.draining or self.unhealthy else "")
+        if ending:
+            self._report(batch, start, batch.stop, ending)
+        else:
+            placement.waiting.appendleft((start, batch.stop))
+            self._cancel_revoked(placement)
+
+    def _drop_if_done(self, placement_id: int) -> None:
+        placement = self._placements.get(placement_id)
+        if placement is None or placement.waiting:
+            return
+        if not any(batch is not None and batch.placement is placement for batch in self._batches):
+            del self._placements[placement_id]
+            self._deaths.pop(placement_id, None)
+
+    def _end_waiting(self, placement: _Placement, kind: str) -> None:
+        for start, stop in placement.waiting:
+            self.outbox.ended(placement.assignment.placement, start, stop, kind)
+        placement.waiting.clear()
+        self._drop_if_done(placement.assignment.placement)
+
+    def _stop(self, placement: _Placement, grace_s: float, now: float) -> list[Action]:
+        """Stop the running batches of a placement; after the grace period they are killed."""
+        actions: list[Action] = []
+        for slot, batch in enumerate(self._batches):
+            if batch is not None and batch.placement is placement:
+                actions += self._stop_slot(slot, batch, placement.ending, grace_s, now)
+        return actions
+
+    def _stop_slot(
+        self, slot: int, batch: _Batch, reason: str, grace_s: float, now: float, why: str = ""
+    ) -> list[Action]:
+        if batch.reason and grace_s > 0:
+            return []  # already being stopped
+        batch.reason = batch.reason or reason
+        if grace_s <= 0:
+            return [Skip(slot, batch.number), Kill(slot)]
+        batch.kill_at = now + grace_s
+        return [Skip(slot, batch.number), Terminate(slot, why or batch.placement.stop_reason or batch.reason)]
+
+    def _cancel_revoked(self, placement: _Placement) -> None:
+        """Report the waiting tasks that were revoked as canceled."""
+        if placement.revoked.isdisjoint(index for start, stop in placement.waiting for index in range(start, stop)):
+            return
+        waiting, placement.waiting = placement.waiting, deque()
+        for start, stop in waiting:
+            for index in range(start, stop):
+                if index in placement.revoked:
+                    self.outbox.ended(placement.assignment.placement, index, index + 1, "canceled")
+                elif placement.waiting and placement.waiting[-1][1] == index:
+                    placement.waiting[-1] = (placement.waiting[-1][0], index + 1)
+                else:
+                    placement.waiting.append((index, index + 1))
+        self._drop_if_done(placement.assignment.placement)
+
+    def _check_times(self, slot: int, batch: _Batch, now: float) -> list[Action]:
+        if batch.kill_at is not None and now >= batch.kill_at:
+            batch.kill_at = None
+            return [Kill(slot)]
+        if batch.reason:
+            return []
+        if batch.reported_index != batch.current and now >= batch.check_at:
+            if batch.seen and now >= batch.since + STARTED_AFTER_S:
+                batch.reported_index = batch.current
+                self.outbox.started(batch.placement.assignment.placement, batch.current)
+            else:
+                batch.check_at = (batch.since if batch.seen else now) + STARTED_AFTER_S
+        # the time limit counts from the start of the task, not of its worker process
+        if batch.timeout_s and batch.seen and now >= batch.since + batch.timeout_s:
+            batch.reason = "timeout"
+            grace_s = batch.placement.assignment.spec.grace_ms / 1_000
+            if grace_s > 0:
+                batch.kill_at = now + grace_s
+                return [Skip(slot, batch.number), Terminate(slot, batch.reason)]
+            return [Kill(slot)]
+        return []
+
+    def _record(
+        self, batch: _Batch, tasks: int, kind: str, run_us: int, used: Used, error: str = "", code: int | None = None
+    ) -> None:
+        if (placement := batch.placement).ending != "forgotten":
+            assigned = placement.assignment, placement.assigned_at
+            self.ended.append(EndedAttempt(*assigned, batch.next, tasks, kind, run_us, error, code, **used))
+
+    def _report(
+        self,
+        batch: _Batch,
+        start: int,
+        stop: int,
+        kind: str,
+        *,
+        error: str = "",
+        exit_code: int = 0,
+        final: bool = False,
+        run_us: int = 0,
+        **used: Unpack[Used],
+    ) -> None:
+        if batch.placement.ending != "forgotten":
+            self.outbox.ended(
+                batch.placement.assignment.placement,
+                start,
+                stop,
+                kind,
+                error=error,
+                exit_code=exit_code,
+                final=final,
+                run_us=run_us,
+                **used,
+            )
+
+
+def pace_key(assignment: Assignment) -> Key:
+    """Return a key for tasks of similar run time: those of a group, or the calls of one function in a pool."""
+    work = assignment.spec.work
+    return (assignment.job_uid, work.functions if isinstance(work, Call) else assignment.group)
+
+
+def _outcome(batch: _Batch, error: str) -> tuple[str, str]:
+    """Return the event kind and the error of a task that did not succeed."""
+    match batch.reason:
+        case "canceled" | "released" | "forgotten":
+            return batch.reason, ""
+        case "timeout":
+            return "failed", f"timed out after {batch.timeout_s:g} s"
+        case _:
+            return "failed", error
+
+
+def _left(assignment: Assignment) -> Iterable[tuple[int, int]]:
+    """Return the ranges of tasks that have not ended."""
+    if not assignment.left:
+        return [(assignment.start, assignment.stop)]
+    mask = int.from_bytes(assignment.left, "little")
+    ranges: list[tuple[int, int]] = []
+    for offset in range(assignment.stop - assignment.start):
+        if mask >> offset & 1:
+            index = assignment.start + offset
+            if ranges and ranges[-1][1] == index:
+                ranges[-1] = (ranges[-1][0], index + 1)
+            else:
+                ranges.append((index, index + 1))
+    return ranges

@@ -1,0 +1,295 @@
+"""The agent's client of the guardian: starts it, sends requests to it, and receives events of its children."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import structlog
+from msgspec.structs import asdict
+
+from tiflow.base.files import memory_file
+from tiflow.exec.boxes.pool import Box
+from tiflow.exec.guardian import helpers
+from tiflow.exec.linux import guardian_protocol, procs
+from tiflow.exec.linux.cgroups import Cgroups
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.sandbox.policy import Policy
+from tiflow.spec.model import Limits
+
+SILENCE_S_MAX = 3.0  #: a guardian that does not reply to leases for this long hangs
+UNANSWERED_MAX = 4  #: leases; if the agent itself was stopped for a while, only one is unanswered
+KILL_S_MAX = 0.5  #: less than the time that the leader waits in addition to a TTL
+NEEDED_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "GRPC_")  #: prefixes; read by Python or the reporter
+
+log = structlog.get_logger()
+
+
+class GuardianClient:
+    def __init__(self, process: "subprocess.Popen[bytes]", sock: socket.socket) -> None:
+        #: the reaper: the leader of the guardian's process group, which outlives the guardian
+        self._process = process
+        self._sock = sock
+        self._reader = guardian_protocol.Reader(sock)
+        self._kill_requests: list[asyncio.Future[None]] = []
+        self._pids: asyncio.Future[dict[str, int]] | None = None
+        self._helpers: dict[str, asyncio.Future[Message]] = {}  #: the ends of helper processes, by token
+        self._helper_numbers = itertools.count(1)
+        self._on_message: Callable[[Message], None] = lambda message: None
+        self._on_death: Callable[[], None] = lambda: None
+        self._final_report = ""
+        self.started_s = time.monotonic()
+        self._unanswered = 0  #: number of leases sent since the last reply
+        self._unanswered_since_s = 0.0  #: when the first of these was sent
+        self.until_ns = 0  #: end of the lease as sent to the guardian, CLOCK_BOOTTIME
+
+    @classmethod
+    def start(
+        cls, lock_fd: int, cgroups: Cgroups | None, policy: Policy, user: str, passed: Collection[str]
+    ) -> "GuardianClient":
+        """Start the guardian. It keeps `lock_fd` open while children may be alive. `user`: name of the user of tasks;
+        "": the user of this process. `passed`: the variables that tasks may know."""
+        options = ["", "", ""]
+        if cgroups is not None:
+            options = [cgroups.path, "memory" * cgroups.memory, str(cgroups.threads_max)]
+        options += [json.dumps(policy), user]
+        # worker processes are forks of the guardian, so a task can find its environment in their memory
+        env = {
+            name: value for name, value in os.environ.items() if name in passed or name.startswith(NEEDED_VARIABLES)
+        }
+        agent_end, guardian_end = socket.socketpair()
+        with guardian_end:
+            process = subprocess.Popen(
+                # a new program, not a fork: it must not have the modules and threads of the agent
+                procs.tiflow_program("guardian.main", str(guardian_end.fileno()), str(lock_fd), *options),
+                pass_fds=[guardian_end.fileno(), lock_fd],
+                # worker processes inherit it: hash(key) is the same on all executors, for example for partitioning
+                env={"PYTHONHASHSEED": "0"} | env,
+                start_new_session=True,  # Ctrl-C must reach the agent only, which shuts the guardian down
+            )
+        procs.become_subreaper()  # if the guardian is killed, its children become children of this process
+        return cls(process, agent_end)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def attach(self, on_message: Callable[[Message], None], on_death: Callable[[], None]) -> None:
+        """Call `on_message` for events of children (exit, error, stuck, lapsed), in the running event loop."""
+        self._on_message, self._on_death = on_message, on_death
+        asyncio.get_running_loop().add_reader(self._sock, self._read)
+
+    def renew(self, until: float) -> None:
+        """Extend the lease to `until` (s, CLOCK_BOOTTIME; -inf: no lease yet)."""
+        until_ns = int(max(until, 0.0) * 1e9)
+        if until_ns > self.until_ns:
+            self.until_ns = until_ns
+            now_s = time.monotonic()
+            if not self._unanswered:
+                self._unanswered_since_s = now_s
+            self._unanswered += 1
+            if self._unanswered > UNANSWERED_MAX and now_s - self._unanswered_since_s > SILENCE_S_MAX:
+                # it cannot kill tasks in time any longer. Its children die with it, and that is reported
+                log.error("guardian_unresponsive", silent_s=round(now_s - self._unanswered_since_s, 1))
+                self._kill()
+                return
+            self._send({"op": "lease", "until_ns": until_ns})
+
+    def set_up_workers(self, settings: Message) -> None:
+        """Send the settings of worker processes (see worker.Settings). Must be called before the first one starts."""
+        self._send({"op": "settings", "settings": settings})
+
+    def start_worker(self, token: str, box: Box, fds: Sequence[int], *, preloads: bool = True) -> None:
+        """Start a worker process. `fds`: its socket, the memory shared with this process, stdout and stderr."""
+        self._send({"op": "worker", "token": token, "box": box.order, "preloads": preloads}, fds)
+
+    def start_command(
+        self,
+        token: str,
+        box: Box,
+        argv: Sequence[str],
+        env: Mapping[str, str],
+        cwd: str,
+        directory: str,
+        limits: Limits,
+        fds: Sequence[int],
+        task: tuple[int, int] | None,
+        secrets: Mapping[str, str],
+        *,
+        grace_ms: int = 0,
+        timeout_ms: int = 0,
+        packs: tuple[list[str], int, str, int, bool] | None = None,
+    ) -> None:
+        """Start a command or a member.
+
+        `directory`: working directory instead of `cwd`, if it exists on this machine. `fds`: stdout and stderr, and
+        for a member its socket to this process. `task`: placement and index, if the exit code alone is the outcome of
+        the task, which the guardian can then report after a crash of this process. `secrets`: further variables,
+        which the guardian passes on unread, because its memory becomes that of later worker processes.
+        `grace_ms`: time for the rest of its process group after it has exited, within `timeout_ms`.
+        `packs`: the arguments of `unpacking.unpack_for_command`."""
+        message: Message = {
+            "op": "command",
+            "token": token,
+            "box": box.order,
+            "argv": list(argv),
+            "env": dict(env),
+            "cwd": cwd,
+            "directory": directory,
+            "limits": asdict(limits),
+            "grace_ms": grace_ms,
+            "timeout_ms": timeout_ms,
+        }
+        if packs is not None:
+            message["packs"] = packs
+        if task is not None:
+            message["task"] = task
+        if not secrets:
+            self._send(message, fds)
+            return
+        with open(memory_file("tiflow-secrets"), "wb", buffering=0) as file:
+            file.write(marshal.dumps(dict(secrets)))
+            self._send(message | {"has_secrets": True}, [*fds, file.fileno()])
+
+    async def run_helper(self, box: Box, function: str, *arguments: object) -> list[str]:
+        """Call a function of `helpers` in a new process, which is killed if this call is canceled. Raises
+        InvalidArgument, OSError."""
+        token = f"h{next(self._helper_numbers)}"
+        with open(memory_file("tiflow-reply"), "rb") as reply:  # noqa: ASYNC230  in memory
+            unread, output = os.pipe2(os.O_CLOEXEC)  # see `TaskUser.become`
+            order = {"op": "helper", "token": token, "box": box.order, "function": function, "arguments": arguments}
+            self._send(order, [reply.fileno(), output, output])
+            os.close(unread)
+            os.close(output)
+            await self._end_of(token)
+            return helpers.read_reply(reply.fileno())
+
+    async def run_program(
+        self, box: Box, argv: Sequence[str], env: Mapping[str, str], secrets: Mapping[str, str], output: int
+    ) -> int:
+        """Run a program like a command, in `box.work_dir`, and return its exit code. It is killed if this call is
+        canceled. `output`: a pipe for stdout and stderr. Raises OSError."""
+        token = f"h{next(self._helper_numbers)}"
+        self.start_command(token, box, argv, env, box.work_dir, "", Limits(), [output] * 2, None, secrets)
+        return os.waitstatus_to_exitcode((await self._end_of(token))["status"])
+
+    async def wait_for_lease(self) -> None:
+        """Wait until processes can be started. The first assignments of a session arrive before its lease."""
+        while procs.boot_ns() >= self.until_ns:  # noqa: ASYNC110  rare and short
+            await asyncio.sleep(0.01)
+
+    async def _end_of(self, token: str) -> Message:
+        """Wait until a helper and its descendants are gone. Raises OSError if it could not be started."""
+        ended = self._helpers[token] = asyncio.get_running_loop().create_future()
+        try:
+            await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            self.signal(token, signal.SIGKILL)
+            await asyncio.wait([ended], timeout=KILL_S_MAX)  # its box is removed next
+            raise
+        finally:
+            del self._helpers[token]
+        message: Message = ended.result()
+        if "error" in message:
+            raise OSError(message["error"])
+        return message
+
+    def signal(self, token: str, signum: int) -> None:
+        """Signal a child's process group, if it still exists."""
+        self._send({"op": "signal", "token": token, "signal": int(signum)})
+
+    def release_child(self, token: str) -> None:
+        """Release a child whose results are all in the journal; it is killed if it is still alive."""
+        self._send({"op": "read", "token": token})
+
+    async def pids(self) -> dict[str, int]:
+        """Return the pids of all children, by token."""
+        self._pids = asyncio.get_running_loop().create_future()
+        self._send({"op": "pids"})
+        return await self._pids
+
+    def set_final_report(self, report: str) -> None:
+        """Set the report that the guardian sends if this process dies, once all children are dead; "": none."""
+        self._final_report = report
+        self._send({"op": "farewell", "report": report})
+
+    async def kill_all(self) -> None:
+        """Kill all children. Return when they are gone or hang in the kernel, where they cannot continue. A guardian
+        that does not reply in time is killed, together with its children."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._kill_requests.append(done)
+        self._send({"op": "kill_all"})
+        try:
+            async with asyncio.timeout(KILL_S_MAX):
+                await asyncio.shield(done)
+        except TimeoutError:
+            self._kill()
+            await done
+
+    def close(self) -> None:
+        """Shut the guardian down, and wait until it and all children have exited."""
+        self.detach()
+        self._sock.close()
+        self._process.wait()
+
+    def clean_up_after_crash(self) -> None:
+        """Kill what a dead guardian has left, and send the final report in its place. The reaper gets some time to
+        kill the processes and remove the cgroups; those that became children of this process are killed here."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(KILL_S_MAX)
+        procs.kill_children()
+        if self._final_report:
+            subprocess.run(procs.tiflow_program("reports.reporter", self._final_report), check=False)
+
+    def _kill(self) -> None:
+        """Kill the guardian and its reaper. The children die with the guardian; their orphans become our children."""
+        procs.kill_group(self._process.pid, signal.SIGKILL)
+
+    def detach(self) -> None:
+        with contextlib.suppress(RuntimeError):  # no event loop is running
+            asyncio.get_running_loop().remove_reader(self._sock)
+
+    def _read(self) -> None:
+        self._sock.setblocking(False)  # `recvmsg` would wait for the timeout set by `_send`
+        for message, _ in self._reader.read():
+            if message["op"] == "alive":
+                self._unanswered = 0
+            elif message["op"] == "clean":
+                done = self._kill_requests.pop(0)
+                if not done.done():
+                    done.set_result(None)
+            elif message["op"] == "pids":
+                if self._pids is not None and not self._pids.done():
+                    self._pids.set_result(message["pids"])
+            else:
+                ended = self._helpers.get(message.get("token", ""))
+                if ended is not None and not ended.done() and message["op"] != "stuck":
+                    ended.set_result(message)
+                self._on_message(message)
+        if self._reader.closed:
+            self.detach()
+            self._on_death()
+
+    def _send(self, message: Message, fds: Sequence[int] = ()) -> None:
+        if fds:
+            message["fds"] = len(fds)
+        data = guardian_protocol.encode(message)
+        # a healthy guardian never stops reading; one that hangs must be killed before the lease expires
+        left_s = (self.until_ns - procs.boot_ns()) / 1e9
+        self._sock.settimeout(max(KILL_S_MAX, min(SILENCE_S_MAX, left_s)))
+        try:
+            sent = socket.send_fds(self._sock, [data], list(fds)) if fds else 0
+            if sent < len(data):
+                self._sock.sendall(data[sent:])
+        except TimeoutError:
+            log.error("guardian_unresponsive")
+            self._kill()
+        except ConnectionError:
+            pass  # the next read detects that the guardian is gone

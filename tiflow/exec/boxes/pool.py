@@ -1,0 +1,214 @@
+"""Each process of a task runs in a box: a directory, which is all that it can use of the data directory, and a uid.
+
+A box has one process at a time. If that leaves it as it was, and tasks share their uid, it is used again, which saves
+building its sandbox.
+"""
+
+import asyncio
+import itertools
+import os
+import re
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from random import SystemRandom
+
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.data import layout
+from tiflow.exec.linux import task_user
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.sandbox.policy import Policy
+from tiflow.security.files import write_file
+from tiflow.security.signed import task_token
+
+FREE_MAX = 48
+#: removes files that nothing waits for; there may be millions, which must not delay other work
+REMOVER = ThreadPoolExecutor(2, thread_name_prefix="tiflow-remove")
+_OF_ANOTHER_USER = re.compile(
+    "Permission denied|not permitted|uid not found|No user exists|name for user ID|safe.directory"
+)
+
+
+class Box:
+    """If the disk is full, a box may lack its directory or its token. A process can still run in it."""
+
+    def __init__(self, path: str, uid: int, variables: dict[str, str], key: bytes, *, has_tmp: bool) -> None:
+        self.path, self.uid, self.variables = path, uid, variables
+        self.work_dir = ""  #: of the current process
+        self.gid = 0  #: further group of the current process; 0: none
+        self.is_reused = False
+        self._key = key
+        self._token_fd = -1
+        self._directories = [path, layout.tmp_dir(path)] if has_tmp else [path]
+        self._when_new: object = None
+        with suppress(OSError):
+            for directory in self._directories:
+                task_user.make_shared_dir(directory, uid)
+            self._when_new = self._state()
+
+    @property
+    def exists(self) -> bool:
+        return self._when_new is not None
+
+    @property
+    def has_own_tmp(self) -> bool:
+        return "TIFLOW_OWN_TMP" in self.variables
+
+    @property
+    def order(self) -> Message:
+        """What the guardian must know."""
+        return {"path": self.path, "uid": self.uid, "gid": self.gid, "is_reused": self.is_reused}
+
+    def explain(self, error: str, directory: str) -> str:
+        """Add to the error of a task how its box may have caused it. `directory`: where it should have started."""
+        if self.has_own_tmp and f"{directory}/".startswith("/tmp/"):
+            reason = "the directory of the job is in /tmp, but each task has its own /tmp"
+        elif self.has_own_tmp and re.search(r"(?<![\w./-])/tmp/", error):
+            reason = "each task has its own /tmp"
+        elif task_user.is_set_up() and _OF_ANOTHER_USER.search(error):
+            reason = "tasks run as another user than their executor"
+        else:
+            return error
+        return f"{error} (sandbox: {reason})"
+
+    def write_token(self, run: Run) -> None:
+        """Give the tasks of a batch their token, in a file. A variable would end up in logs."""
+        with suppress(OSError):
+            os.pwrite(
+                self._token_fd, task_token(self._key, run.assignment.placement, run.start, run.stop).encode(), 0
+            )
+
+    def open(self, name: str) -> None:
+        self.work_dir = f"{self.path}/{name}"
+        with suppress(OSError):
+            self._token_fd = os.open(layout.token_path(self.path), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
+            task_user.give(self._token_fd, self.uid)
+
+    def close(self) -> bool:
+        """Remove what `open` and the process have made, if that is little. Return whether the box is as new."""
+        fd, self._token_fd = self._token_fd, -1
+        if fd < 0:
+            return False
+        os.close(fd)
+        try:
+            os.unlink(layout.token_path(self.path))
+            with suppress(FileNotFoundError):
+                os.rmdir(self.work_dir)
+            return self._state() == self._when_new
+        except OSError:
+            return False
+
+    def _state(self) -> list[tuple[object, ...]]:
+        state: list[tuple[object, ...]] = []
+        for directory in self._directories:
+            status = os.lstat(directory)
+            with os.scandir(directory) as entries:
+                names = [entry.name for entry in itertools.islice(entries, 2)]
+            state.append((status.st_ino, status.st_mode, status.st_uid, status.st_gid, names, _attributes(directory)))
+        return state
+
+
+class Boxes:
+    """The boxes of an executor.
+
+    Args:
+        key: Signs the tokens of tasks.
+        ca_path: Certificate that tasks need to reach the cluster; "": none.
+        uids: From which each box gets its own; or the single one of all.
+        fixed: Variables that the settings of the executor have set.
+    """
+
+    def __init__(
+        self, data_dir: str, key: bytes, ca_path: str, policy: Policy, uids: range, fixed: Collection[str] = ()
+    ) -> None:
+        self._data_dir, self._key, self._ca_path = data_dir, key, ca_path
+        self._policy, self._uids, self._fixed = policy, uids, fixed
+        self._free: list[Box] = []
+        self._numbers = itertools.count(1)
+        self._used_uids: set[int] = set()
+        # the range is used in a circle, from a point that another executor on this machine is unlikely to have
+        self._turn = SystemRandom().randrange(len(uids))
+        self._ca = b""
+        for old in (*Path(layout.boxes_dir(data_dir)).glob("*"), layout.boxes_dir(data_dir)):
+            clear(str(old))
+        for directory in (layout.boxes_dir(data_dir), layout.public_dir(data_dir)):
+            with suppress(OSError):  # with a full disk, the executor must start so that jobs can be deleted
+                os.makedirs(directory, exist_ok=True)
+                os.chmod(directory, 0o711)
+
+    def take(self, name: str, gid: int = 0) -> Box:
+        """Return a box for a new process. `name`: of its working directory, which the caller or the process makes."""
+        box = self._free.pop() if self._free else self._new_box()
+        box.open(name)
+        box.gid = gid
+        return box
+
+    def release(self, box: Box, *, may_run: bool = False) -> None:
+        """Take a box back. `may_run`: whether a killed process may still hang in it."""
+        # with its uid, the next task would get the files that this one has left elsewhere
+        if box.close() and not may_run and len(self._uids) == 1 and len(self._free) < FREE_MAX:
+            box.is_reused = True
+            self._free.append(box)
+            return
+        removal = asyncio.get_running_loop().run_in_executor(REMOVER, _remove_box, box.path)
+        removal.add_done_callback(lambda _: self._used_uids.discard(box.uid))
+
+    def _new_box(self) -> Box:
+        while os.path.isdir(path := f"{layout.boxes_dir(self._data_dir)}/{next(self._numbers)}"):
+            pass  # it could not be removed at the start, and may have the files of another task
+        variables = self._temporary(path) | self._publish_ca() | {"TIFLOW_TOKEN_FILE": layout.token_path(path)}
+        with suppress(OSError):
+            os.makedirs(os.path.dirname(path), 0o711, exist_ok=True)
+        return Box(path, self._next_uid(), variables, self._key, has_tmp=self._policy.has_tmp)
+
+    def _next_uid(self) -> int:
+        for _ in self._uids:
+            self._turn += 1
+            if (uid := self._uids[self._turn % len(self._uids)]) not in self._used_uids:
+                break
+        self._used_uids.add(uid)
+        return uid
+
+    def _temporary(self, path: str) -> dict[str, str]:
+        directory = "/tmp" if self._policy.mounts else layout.tmp_dir(path)
+        names = ["TMPDIR"] * self._policy.has_tmp + ["HOME"] * (len(self._uids) > 1)
+        own = {"TIFLOW_OWN_TMP": "1"} if self._policy.has_own_tmp else {}
+        return {name: directory for name in names if name not in self._fixed} | own
+
+    def _publish_ca(self) -> dict[str, str]:
+        """Copy the certificate, again when it has changed: it often lies beside a key, which tasks cannot reach."""
+        if not self._ca_path:
+            return {}
+        copy = f"{layout.public_dir(self._data_dir)}/ca.pem"
+        with suppress(OSError):
+            if (current := Path(self._ca_path).read_bytes()) != self._ca:
+                write_file(Path(copy), current, mode=0o644)
+                os.chmod(copy, 0o644)  # whatever the umask
+                self._ca = current
+        return {"TIFLOW_CA_PATH": copy}
+
+
+def clear(path: str) -> None:
+    """Remove a box or a part of it, as far as possible. Its processes must have ended."""
+    with suppress(OSError):
+        if (owner := os.lstat(path).st_uid) != os.geteuid():
+            with task_user.file_access(owner):
+                remove_tree(path)
+            os.rmdir(path)  # the task cannot, and `remove_tree` cannot if it must not list it
+    remove_tree(path)
+
+
+def _remove_box(path: str) -> None:
+    clear(path)
+    with suppress(OSError):
+        os.unlink(layout.batch_path(path))
+
+
+def _attributes(path: str) -> list[str]:
+    """Extended attributes include access control lists, by which a task could let others in."""
+    try:
+        return os.listxattr(path)
+    except OSError:  # the file system has none
+        return []

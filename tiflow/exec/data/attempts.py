@@ -1,0 +1,168 @@
+"""The ended attempts of this executor: a SQLite file of limited size, from which the oldest are dropped.
+
+Short tasks whose ends are read together share a row, and a thread writes the rows once a second. Tasks never wait for
+this file or fail because of it.
+"""
+
+import asyncio
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, TypeVar
+from zlib import crc32
+
+import structlog
+from msgspec import msgpack
+
+from tiflow.errors import Unavailable
+from tiflow.exec.agent.actions import EndedAttempt
+from tiflow.exec.agent.batch_size import BATCH_TASKS_MAX
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt
+
+T = TypeVar("T")
+
+BYTES_MAX = 64 << 20
+WRITE_S = 1.0
+PENDING_MAX = 50_000  #: rows that wait for a slow disk; more are dropped
+REASON_CHARS_MAX = 300
+
+_SCHEMA = """
+    PRAGMA synchronous = OFF;
+    PRAGMA journal_mode = TRUNCATE;
+    CREATE TABLE IF NOT EXISTS attempts (
+        job, cluster, grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us, cpu_us,
+        memory_bytes, exit_code, reason
+    );
+    CREATE INDEX IF NOT EXISTS by_task ON attempts (job, grp, start);
+"""
+_USED_BYTES = """SELECT (page_count - freelist_count) * page_size
+    FROM pragma_page_count, pragma_freelist_count, pragma_page_size"""
+_DROP_OLDEST = "DELETE FROM attempts WHERE rowid < (SELECT min(rowid) + 256 FROM attempts)"
+#: the fields of `Attempt` after the executor
+_EACH = """grp, start, tasks, attempt, outcome, placed_ms, started_ms, ended_ms, run_us / tasks / 1e3,
+    nullif(cpu_us, 0) / tasks / 1e6, nullif(memory_bytes, 0), exit_code, reason"""
+_MERGED = "'', 0, sum(tasks), 0, outcome, min(placed_ms), min(started_ms), max(ended_ms)"
+_OF_JOB = "FROM attempts WHERE job = ? AND cluster = ?"  # another cluster may have used the same uid
+
+log = structlog.get_logger()
+
+
+class AttemptStore:
+    def __init__(self, path: str, bytes_max: int = BYTES_MAX) -> None:
+        self._path = path
+        self._bytes_max = bytes_max
+        self._pending: list[tuple[Any, ...]] = []
+        self._writing: asyncio.Task[None] | None = None
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="tiflow-attempts")
+        self._db: sqlite3.Connection | None = None
+
+    def add(self, cluster_id: str, ended: Sequence[EndedAttempt], now: float) -> None:
+        """Record attempts that have just ended. `now`: the clock of the agent."""
+        cluster, now_ms = crc32(cluster_id.encode()), time.time_ns() // 1_000_000
+        for one in ended[: PENDING_MAX - len(self._pending)]:
+            task = (one.assignment.job_uid, cluster, one.assignment.group, one.start, one.tasks)
+            placed_ms = now_ms - int((now - one.assigned_at) * 1_000)
+            times = (placed_ms, max(placed_ms, now_ms - one.run_us // 1_000), now_ms)
+            end = (one.run_us, one.cpu_us, one.memory_bytes, one.exit_code, one.error[:REASON_CHARS_MAX])
+            self._pending.append((*task, one.assignment.attempt, one.kind, *times, *end))
+        if self._writing is None or self._writing.done():
+            self._writing = asyncio.create_task(self._write_soon())
+
+    async def read(self, request: pb.AttemptsRequest) -> bytes:
+        """Return a list of `Attempt` as msgpack. Raises Unavailable."""
+        job, select = (
+            (request.job_uid, crc32(request.cluster_id.encode())),
+            _of_tasks if request.tasks else _of_period,
+        )
+        await self.flush()
+        return await self._run(
+            lambda db: msgpack.encode([Attempt(request.executor, *row) for row in select(db, job, request)])
+        )
+
+    async def forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
+        jobs = [(uid, crc32(cluster_id.encode())) for uid in job_uids]
+        await self.flush()
+        with suppress(Unavailable):
+            await self._run(lambda db: db.executemany(f"DELETE {_OF_JOB}", jobs).close())
+
+    async def flush(self) -> None:
+        rows, self._pending = self._pending, []
+        if rows:
+            with suppress(Unavailable):
+                await asyncio.shield(self._run(lambda db: self._write(db, rows)))  # a reader may be canceled
+
+    async def close(self) -> None:
+        await self.flush()
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
+
+    def _disconnect(self) -> None:
+        if self._db is not None:
+            self._db.close()
+            self._db = None
+
+    async def _write_soon(self) -> None:
+        while self._pending:
+            await asyncio.sleep(WRITE_S)
+            await self.flush()
+
+    async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._transaction, work)
+
+    def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            if self._db is None:
+                os.close(os.open(self._path, os.O_CREAT | os.O_RDWR, 0o600))  # the user of tasks must not read it
+                self._db = sqlite3.connect(self._path)
+                self._db.executescript(_SCHEMA)
+            with self._db:
+                return work(self._db)
+        except (sqlite3.Error, OSError, OverflowError, UnicodeError) as error:
+            log.warning("attempts_unavailable", throttle="attempts", path=self._path, error=str(error))
+            self._disconnect()
+            if _is_damage(error):  # for example by a power failure
+                with suppress(OSError):
+                    os.unlink(self._path)
+            raise Unavailable(f"{self._path}: {error}") from None
+
+    def _write(self, db: sqlite3.Connection, rows: list[tuple[Any, ...]]) -> None:
+        # many rows per statement, because each statement hands the GIL to the event loop and back
+        for at in range(0, len(rows), 64):
+            while db.execute(_USED_BYTES).fetchone()[0] > self._bytes_max * 0.9:
+                if not db.execute(_DROP_OLDEST).rowcount:
+                    raise sqlite3.DatabaseError("the list of free pages is damaged")
+            part = rows[at : at + 64]
+            marks = ",".join([f"({','.join('?' * len(part[0]))})"] * len(part))
+            db.execute(f"INSERT INTO attempts VALUES {marks}", [value for row in part for value in row])
+
+
+def _is_damage(error: Exception) -> bool:
+    """Whether the content of the file is the cause, and not the disk or the request."""
+    code = getattr(error, "sqlite_errorname", "")  # of a damaged schema or header
+    return type(error) in (sqlite3.DatabaseError, UnicodeDecodeError) or code in ("SQLITE_ERROR", "SQLITE_READONLY")
+
+
+def _of_tasks(db: sqlite3.Connection, job: tuple[int, int], request: pb.AttemptsRequest) -> list[Any]:
+    rows: list[Any] = []
+    for one in request.tasks:
+        rows += db.execute(
+            f"SELECT {_EACH} {_OF_JOB} AND grp = ? AND start > ? AND start < ? AND start + tasks > ?"
+            " ORDER BY attempt DESC LIMIT ?",
+            (*job, one.group, one.start - BATCH_TASKS_MAX, one.stop, one.start, ATTEMPTS_MAX - len(rows)),
+        )
+    return rows
+
+
+def _of_period(db: sqlite3.Connection, job: tuple[int, int], request: pb.AttemptsRequest) -> list[Any]:
+    where, values = f"{_OF_JOB} AND ended_ms >= ? AND started_ms <= ?", (*job, request.from_ms, request.to_ms)
+    count, outcomes, first_ms, last_ms = db.execute(
+        f"SELECT count(*), count(DISTINCT outcome), min(started_ms), max(started_ms) {where}", values
+    ).fetchone()
+    if count <= (limit := min(request.limit, ATTEMPTS_MAX)):
+        return db.execute(f"SELECT {_EACH} {where}", values).fetchall()
+    width_ms = (last_ms - first_ms) // max(1, limit // outcomes) + 1
+    merged = f"SELECT {_MERGED} {where} GROUP BY (started_ms - ?) / ?, outcome"
+    return db.execute(merged, (*values, first_ms, width_ms)).fetchall()

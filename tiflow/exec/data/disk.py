@@ -1,0 +1,89 @@
+"""Monitors the executor's disk: prunes logs, and reports when there is no space for new tasks."""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Collection
+
+import structlog
+
+from tiflow.config.executor import RetentionConfig
+from tiflow.exec.data import logs
+
+CHECK_S = 0.5
+PRUNE_S = 60.0
+RECOVERED = 1.25  #: multiple of the reserve that must be free before an unhealthy executor accepts tasks again
+
+log = structlog.get_logger()
+
+
+def disk_problem(data_dir: str, reserve_bytes: int, *, unhealthy: bool) -> str:
+    """Return why the disk cannot take more data; "": healthy. `unhealthy`: the result of the last check."""
+    try:
+        disk = os.statvfs(data_dir)
+    except OSError as error:
+        return f"disk: {error.strerror}"
+    free = disk.f_bavail * disk.f_frsize
+    if free < reserve_bytes * (RECOVERED if unhealthy else 1):
+        return "disk full"
+    if disk.f_files and disk.f_favail < (2_000 if unhealthy else 1_000):
+        return "disk full: no more files"
+    return ""
+
+
+def missing_bytes(data_dir: str, reserve_bytes: int) -> int:
+    """Return how many bytes must be freed before the executor accepts tasks again; 0: the disk has enough space."""
+    try:
+        disk = os.statvfs(data_dir)
+    except OSError:
+        return 0
+    free = disk.f_bavail * disk.f_frsize
+    return int(reserve_bytes * RECOVERED) - free if free < reserve_bytes else 0
+
+
+class DiskMonitor:
+    """Checks the disk and prunes logs. `on_change(problem)` is called when the health changes; `running` returns the
+    jobs that may write logs."""
+
+    def __init__(
+        self,
+        data_dir: str,
+        retention: RetentionConfig,
+        *,
+        running: Callable[[], Collection[int]],
+        on_change: Callable[[str], None],
+    ) -> None:
+        self._data_dir = data_dir
+        self._retention = retention
+        self._running = running
+        self._on_change = on_change
+        self._problem = ""
+        self.logs_bytes: int | None = None  #: after the last pruning
+
+    async def run(self) -> None:
+        """Check the disk and prune logs periodically, until canceled."""
+        prune_at_s = 0.0
+        while True:
+            if time.monotonic() >= prune_at_s:
+                prune_at_s = time.monotonic() + PRUNE_S
+                await self._prune()
+            self.check()
+            await asyncio.sleep(CHECK_S)
+
+    def check(self) -> None:
+        problem = disk_problem(self._data_dir, self._retention.disk_reserve_bytes, unhealthy=bool(self._problem))
+        if problem != self._problem:
+            self._problem = problem
+            if problem:
+                log.error("executor_unhealthy", reason=problem, remedy=f"free space on the disk of {self._data_dir}")
+            else:
+                log.info("executor_healthy")
+            self._on_change(problem)
+
+    async def _prune(self) -> None:
+        older_than_s, bytes_max = time.time() - self._retention.logs_age_s, self._retention.logs_bytes_max
+        removed, self.logs_bytes = await asyncio.to_thread(
+            logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running())
+        )
+        if removed:
+            log.info("logs_pruned", jobs=len(removed))

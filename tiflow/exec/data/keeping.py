@@ -1,0 +1,100 @@
+"""Moves the results and output files of a task from its box to where they are kept, and where no task can reach them.
+
+A worker process still runs meanwhile, and can put anything in its box at any time. So things are moved first, and
+checked afterwards. Functions block, can be repeated, and raise OSError.
+"""
+
+import errno
+import os
+import stat
+from contextlib import suppress
+from pathlib import PurePath
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from tiflow.base.files import sync_directory
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.data import layout, outputs
+from tiflow.exec.linux import task_user
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.worker.main import End
+from tiflow.spec.failures import cut
+from tiflow.spec.model import KeptResult, Result
+
+ENTRIES_MAX = 3 * outputs.FILES_MAX  #: files and directories of one attempt
+
+
+class Task(NamedTuple):
+    job_uid: int
+    group: str
+    number: int  #: its index
+    attempt: int
+
+
+def task_of(run: Run, index: int) -> Task:
+    return Task(run.assignment.job_uid, run.assignment.group, index, run.assignment.attempt)
+
+
+def keep_result(box: str, task: Task, result: Result | None) -> None:
+    if not isinstance(result, KeptResult):
+        return
+    data_dir = layout.data_dir_of(box)
+    try:
+        if result.url:
+            layout.mark_shared(data_dir, task.job_uid)
+        else:
+            _move(layout.new_result(box, task.number, task.attempt), layout.result_path(data_dir, *task), 0)
+    except OSError as error:
+        raise OSError(f"the executor cannot keep the result of this task: {error.strerror}") from None
+
+
+def keep_files(box: str, task: Task) -> None:
+    """Also sync the directories: nothing could tell after a power cut that the files are missing."""
+    target = layout.files_path(layout.data_dir_of(box), *task)
+    try:
+        _move(layout.new_files(box, task.number, task.attempt), target, ENTRIES_MAX)
+        for parent in PurePath(target).parents[:3]:  # those that may be new
+            sync_directory(parent)
+    except OSError as error:
+        raise OSError(f"the executor cannot store the files of this task: {error.strerror}") from None
+
+
+def keep_ends(box: str, first: Task, ends: list[End], *, has_outputs: bool) -> list[End]:
+    """Keep what the consecutive tasks of a worker process have left. Return their Ends; a task whose result or files
+    cannot be kept has failed."""
+    kept = list(ends)
+    for at, end in enumerate(ends):
+        if has_outputs or type(end.result) is KeptResult:
+            task = first._replace(number=first.number + at)
+            try:
+                if has_outputs:
+                    keep_files(box, task)
+                keep_result(box, task, end.result)
+            except OSError as error:
+                kept[at] = end if end.result is None else replace(end, result=None, error=cut(str(error)))
+    return kept
+
+
+def _move(source: str, target: str, entries_max: int) -> None:
+    try:
+        status = os.lstat(source)
+    except FileNotFoundError:
+        if os.lstat(target).st_uid != os.geteuid():  # the agent has died after it had moved it
+            task_user.take(target, entries_max)
+        return
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    is_foreign = status.st_uid != os.geteuid() or task_user.is_set_up()
+    if is_foreign and stat.S_ISDIR(status.st_mode):
+        os.lchown(source, os.geteuid(), -1)  # only its owner can move a directory
+    try:
+        os.rename(source, target)
+    except OSError as error:
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EISDIR, errno.ENOTDIR):
+            raise
+        remove_tree(target)  # a restored cluster repeats the numbers of attempts
+        with suppress(FileNotFoundError):
+            os.unlink(target)
+        os.rename(source, target)
+    if is_foreign:
+        task_user.take(target, entries_max)

@@ -1,0 +1,135 @@
+"""Layout of an executor's data directory.
+
+    results/<job uid>/<group>/<index>.<attempt>
+    results/<job uid>/shared.<directory>                 marks a job with results there in the shared store
+    files/<job uid>/<group>/<index>.<attempt>/…          output files of tasks; see `outputs`
+    logs/<job uid>/<group>/<index>.<attempt>.out, .err   see `logs`
+    logs/workers.log                                     output of worker processes outside of tasks
+    results/, files/, logs/<job uid>.<history>           data of other clusters; see `histories`
+    histories.json                                       see `histories`
+    work/<box>/                                          all that one process of a task can use; see `boxes`
+    work/<box>/<process>/, tmp/, token                   its working directory, temporary files and token
+    work/<box>/<process>.unpacked, .tick                 see `unpacking`
+    work/<box>/result.…, files.…                         what it has made, until it is moved; see `keeping`
+    work/<box>.batch                                     see `salvage`
+    public/ca.pem                                        the certificate by which tasks recognize the masters
+    public/blobs/…                                       see `store.files`
+    public/outputs/…                                     see `task_files`
+    public/envs/…                                        see `envs.cache`
+    public/store-dir                                     link whose text names the directory in the shared store
+    tls/…                                                see `joining`
+    attempts.db                                          see `attempts`
+    journal                                              see `journal`
+
+Standard library only: worker processes import this.
+"""
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from tiflow.base import shared_store
+from tiflow.exec.data import logs
+from tiflow.exec.linux.trees import remove_tree
+
+KINDS = ("results", "files", "logs")
+
+
+def boxes_dir(data_dir: str) -> str:
+    return f"{data_dir}/work"
+
+
+def public_dir(data_dir: str) -> str:
+    return f"{data_dir}/public"
+
+
+def data_dir_of(box: str) -> str:
+    return box.rsplit("/", 2)[0]
+
+
+def tmp_dir(box: str) -> str:
+    return f"{box}/tmp"
+
+
+def token_path(box: str) -> str:
+    return f"{box}/token"
+
+
+def batch_path(box: str) -> str:
+    return f"{box}.batch"
+
+
+def new_result(box: str, index: int, attempt: int) -> str:
+    return f"{box}/result.{index}.{attempt}"
+
+
+def new_files(box: str, index: int, attempt: int) -> str:
+    return f"{box}/files.{index}.{attempt}"
+
+
+def result_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
+    return f"{data_dir}/results/{job_uid}/{group}/{index}.{attempt}"
+
+
+def files_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int) -> str:
+    return f"{data_dir}/files/{job_uid}/{group}/{index}.{attempt}"
+
+
+def attempts_with_files(data_dir: str, job_uid: int) -> list[tuple[str, int, int, str]]:
+    """Return group, index, attempt and directory of the attempts of a job that have output files. Tasks of earlier
+    releases may have made other directories with any name, and any task a link in place of its directory."""
+    found = []
+    for path in Path(data_dir, "files", str(job_uid)).glob("*/*"):
+        index, _, attempt = path.name.partition(".")
+        if path.parent.name.isascii() and _is_uint32(index) and _is_uint32(attempt) and not path.is_symlink():
+            found.append((path.parent.name, int(index), int(attempt), str(path)))
+    return sorted(found)
+
+
+def _is_uint32(name: str) -> bool:
+    return name.isascii() and name.isdigit() and int(name) < 2**32
+
+
+def job_uids(data_dir: str) -> list[int]:
+    """Return the uids of the jobs that have results, files or logs here."""
+    return sorted({uid for kind in KINDS for uid in logs.job_uids(f"{data_dir}/{kind}")})
+
+
+def store_dir(data_dir: str) -> str:
+    """Return the directory of the shared store that gets new results; "": its top."""
+    try:
+        return os.readlink(f"{public_dir(data_dir)}/store-dir")
+    except FileNotFoundError:
+        return ""
+
+
+def set_store_dir(data_dir: str, directory: str) -> None:
+    """Tell the processes of tasks the directory. Every user can read a link, and a short one needs no disk space."""
+    if directory != store_dir(data_dir):
+        with suppress(FileNotFoundError):
+            os.unlink(f"{public_dir(data_dir)}/store-dir")
+        if directory:
+            os.symlink(directory, f"{public_dir(data_dir)}/store-dir")
+
+
+def mark_shared(data_dir: str, job_uid: int) -> None:
+    """Mark a job that has results in the shared store, so that they are removed with it."""
+    mark = Path(f"{data_dir}/results/{job_uid}/shared.{store_dir(data_dir)}".removesuffix("."))
+    if not mark.exists():
+        mark.parent.mkdir(parents=True, exist_ok=True)
+        mark.touch()
+
+
+def store_dirs(data_dir: str, job_uid: int) -> list[str]:
+    """Return the directories of the shared store into which this executor has put results of the job."""
+    names = (mark.name.partition(".") for mark in Path(data_dir, "results", str(job_uid)).glob("shared*"))
+    return [directory for name, _, directory in names if name == "shared" and shared_store.is_directory(directory)]
+
+
+def remove_job(data_dir: str, job_uid: int, groups: Collection[str]) -> None:
+    """Remove the results, files and logs of a job, or of some of its groups."""
+    for kind in KINDS:
+        job = f"{data_dir}/{kind}/{job_uid}"
+        for path in [f"{job}/{group}" for group in groups] or [job]:
+            remove_tree(path)

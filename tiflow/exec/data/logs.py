@@ -1,0 +1,310 @@
+"""Logs of stdout and stderr of tasks. Their size is limited, and they can be read while they are written.
+
+    <index>.<attempt>.out            first segment of an attempt's stdout; `.err`: of its stderr
+    <index>.<attempt>.out.<offset>   later segment that begins at this offset of the log
+    <index>.<attempt>.out.at         write times, as pairs (ms since 1970, offset); only for long-running attempts
+
+The size limit of a segment is half the limit of the log. When a segment is full, the next one is created, and the one
+before it is deleted. Segments are never renamed, so that readers can continue at their offset.
+
+Standard library only: worker processes import this.
+"""
+
+import contextlib
+import os
+import struct
+import sys
+import time
+from collections.abc import Collection
+
+from tiflow.exec.linux.trees import remove_tree
+
+STREAMS = {"stdout": "out", "stderr": "err"}
+BYTES_MIN = 1 << 10
+
+_STAMP = struct.Struct("<QQ")
+_STAMP_S_MIN = 1.0  #: minimum interval between two time stamps of a log
+_STAMP_AGES = 1_000  #: the interval grows to the age of the log divided by this number, which limits the stamps
+_BLOCK_BYTES = 64 << 10
+
+
+def log_path(data_dir: str, job_uid: int, group: str, index: int, attempt: int, stream: str) -> str:
+    """Return the path of the first segment. `stream`: stdout or stderr."""
+    return f"{data_dir}/logs/{job_uid}/{group}/{index}.{attempt}.{STREAMS[stream]}"
+
+
+def write_worker_log(data_dir: str, data: bytes, bytes_max: int) -> None:
+    """Log output of a worker process outside of tasks, in a common log, which is truncated when it is full."""
+    with contextlib.suppress(OSError), open(f"{data_dir}/logs/workers.log", "ab") as file:
+        if file.tell() + len(data) > bytes_max:
+            file.truncate(0)
+        file.write(data)
+
+
+def newest_attempt(data_dir: str, job_uid: int, group: str, index: int) -> int:
+    """Return the newest attempt of a task that has a log here; 0: none."""
+    prefix = f"{index}."
+    attempts = (
+        name.split(".")[1] for name in _names(f"{data_dir}/logs/{job_uid}/{group}") if name.startswith(prefix)
+    )
+    return max((int(attempt) for attempt in attempts if _is_number(attempt)), default=0)
+
+
+class BoundedLog:
+    """A log of at most `bytes_max` bytes, with at least the newest half of that. The first write creates it."""
+
+    def __init__(self, path: str, bytes_max: int) -> None:
+        self._path = path
+        self._segment_max = max(bytes_max, BYTES_MIN) // 2
+        self._fd = -1
+        self._base = 0  #: offset of the current segment
+        self._size = 0  #: size of the current segment
+        self._previous_path = ""
+        self._began_s = 0.0
+        self._stamp_at_s = 0.0
+        self._first_stamp = b""  #: written with the second one, so that a short attempt needs no file for it
+        self._lost = False
+
+    def write(self, data: bytes) -> None:
+        if self._lost or not data:
+            return
+        try:
+            self._append(data)
+        except OSError as error:  # a full disk: the task must not fail because of its log
+            self._lost = True
+            # not to descriptor 2, which may block: the agent's sys.stderr is the queue of its log
+            sys.stderr.write(f"tiflow: {self._path}: {error.strerror}; the rest of this log is lost\n")
+
+    def _append(self, data: bytes) -> None:
+        view = memoryview(data)
+        if self._fd < 0:
+            os.makedirs(os.path.dirname(self._path), exist_ok=True)
+            self._open(self._path)
+            self._began_s = time.monotonic()
+            self._stamp_at_s = self._began_s + _STAMP_S_MIN
+            self._first_stamp = self._new_stamp()
+        elif (now_s := time.monotonic()) >= self._stamp_at_s:
+            self._stamp_at_s = now_s + max(_STAMP_S_MIN, (now_s - self._began_s) / _STAMP_AGES)
+            self._stamp()
+        while view:
+            room = self._segment_max - self._size
+            if room <= 0:
+                self._next_segment()
+                continue
+            written = os.write(self._fd, view[:room])
+            self._size += written
+            view = view[written:]
+
+    def _open(self, path: str) -> None:
+        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        self._size = os.fstat(self._fd).st_size
+
+    def _next_segment(self) -> None:
+        full = self._segment_path()
+        os.close(self._fd)
+        self._fd = -1
+        if self._previous_path:
+            os.unlink(self._previous_path)
+        self._previous_path = full
+        self._base += self._size
+        self._open(self._segment_path())
+
+    def _segment_path(self) -> str:
+        return f"{self._path}.{self._base}" if self._base else self._path
+
+    def _stamp(self) -> None:
+        with open(f"{self._path}.at", "ab") as file:
+            file.write(self._first_stamp + self._new_stamp())
+        self._first_stamp = b""
+
+    def _new_stamp(self) -> bytes:
+        return _STAMP.pack(time.time_ns() // 1_000_000, self._base + self._size)
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+class LogReader:
+    """Reads a log that may not exist yet and may grow. `read` returns b"" if there is no new data."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._at: int | None = None  #: offset of the next byte; None: the oldest available
+        self._base: int | None = None  #: offset of the current segment
+        self._note = b""  #: message for the user, returned by the next `read`
+        self._read_from = 0  #: offset of what `read` has returned last; of a message: the offset after it
+
+    def exists(self) -> bool:
+        return os.path.exists(self._path) or bool(self._segments())
+
+    @property
+    def offset(self) -> int:
+        """The offset of the next byte, which counts the output that was removed, too."""
+        return self._at or 0
+
+    def begin_at(self, offset: int) -> None:
+        self._at = offset
+
+    def begin_at_tail(self, bytes_max: int) -> None:
+        """Start `bytes_max` bytes before the end."""
+        segments = self._segments()
+        if segments:
+            self._at = max(segments[0][0], segments[-1][0] + _size(segments[-1][1]) - bytes_max)
+
+    def skip_to_last_lines(self, lines: int) -> None:
+        """Move forward to the last lines."""
+        is_end = True
+        for base, path in reversed(self._segments()):
+            with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+                for start in reversed(range(0, _size(path), _BLOCK_BYTES)):
+                    block = os.pread(file.fileno(), _BLOCK_BYTES, start)
+                    if is_end and not block.endswith(b"\n"):  # the last line is not complete
+                        if not lines:
+                            self._at = base + start + len(block)
+                            return
+                        lines -= 1
+                    is_end = False
+                    if block.count(b"\n") > lines:
+                        self._at = max(self.offset, base + start + len(block.rsplit(b"\n", lines + 1)[0]) + 1)
+                        return
+                    lines -= block.count(b"\n")
+
+    def begin_at_time(self, at_ms: int) -> None:
+        """Start with the output since `at_ms` (ms since 1970). The precision is a thousandth of the log's age."""
+        segments = self._segments()
+        if not segments:
+            return
+        if os.stat(segments[-1][1]).st_mtime_ns // 1_000_000 < at_ms:
+            self._at = segments[-1][0] + _size(segments[-1][1])
+            return
+        earlier = [offset for stamp_ms, offset in self._stamps() if stamp_ms <= at_ms]
+        self._at = max(segments[0][0], earlier[-1] if earlier else 0)
+
+    def read(self, bytes_max: int) -> bytes:
+        while True:
+            if self._base is None and not self._find_segment():
+                return b""
+            self._read_from = self.offset
+            if self._note:
+                note, self._note = self._note, b""
+                return note
+            assert self._at is not None
+            assert self._base is not None
+            path = f"{self._path}.{self._base}" if self._base else self._path
+            try:
+                with open(path, "rb") as file:
+                    file.seek(self._at - self._base)
+                    data = file.read(bytes_max)
+            except FileNotFoundError:  # deleted meanwhile: it was too old
+                self._base = None
+                continue
+            if data:
+                self._at += len(data)
+                return data
+            if self._at == self._base or not os.path.exists(f"{self._path}.{self._at}"):
+                return b""
+            self._base = self._at
+
+    def with_times(self, data: bytes) -> list[tuple[bytes, int, int]]:
+        """Split what `read` has just returned by the times of writing. Return the parts, the offsets after them, and
+        their times in ms since 1970 (0: unknown), which are as precise as the interval of the stamps."""
+        at_ms = 0
+        with contextlib.suppress(FileNotFoundError, IndexError):
+            at_ms = max(0, os.stat(self._segments()[-1][1]).st_mtime_ns // 1_000_000)
+        if stamps := self._stamps():  # without any, all output was written within one interval
+            at_ms = 0
+        parts, start = [], self._read_from
+        for stamp_ms, offset in stamps:
+            if offset >= self.offset:
+                break
+            if offset > start:
+                parts.append((data[start - self._read_from : offset - self._read_from], offset, at_ms))
+                start = offset
+            at_ms = stamp_ms
+        return [*parts, (data[start - self._read_from :], self.offset, at_ms)]
+
+    def _find_segment(self) -> bool:
+        """Find the segment with the next byte, or the oldest one. Return whether there is any."""
+        segments = [(0, self._path)] if not self._at and os.path.exists(self._path) else self._segments()
+        if not segments:
+            return False
+        oldest = segments[0][0]
+        if oldest > (self._at or 0):
+            self._note = b"[tiflow: %d bytes of older output are gone]\n" % (oldest - (self._at or 0))
+        at = max(self._at or 0, oldest)
+        self._base = max(base for base, _ in segments if base <= at)
+        self._at = at
+        return True
+
+    def _segments(self) -> list[tuple[int, str]]:
+        """Return (offset, path) of all segments, the oldest first."""
+        directory, name = os.path.split(self._path)
+        first = [(0, self._path)] if os.path.exists(self._path) else []
+        later = [other[len(name) + 1 :] for other in _names(directory) if other.startswith(f"{name}.")]
+        return sorted(first + [(int(base), f"{self._path}.{base}") for base in later if _is_number(base)])
+
+    def _stamps(self) -> list[tuple[int, int]]:
+        try:
+            with open(f"{self._path}.at", "rb") as file:
+                data = file.read()
+        except FileNotFoundError:
+            return []
+        return list(_STAMP.iter_unpack(data[: len(data) // _STAMP.size * _STAMP.size]))
+
+
+def prune(data_dir: str, older_than_s: float, bytes_max: int, running: Collection[int]) -> tuple[list[int], int]:
+    """Remove the logs of jobs that were last written before `older_than_s` (Unix time), then the oldest until the
+    total size is at most `bytes_max`, except those of `running` jobs. Return the uids of the removed jobs, and the
+    size of the other logs."""
+    jobs = []
+    for name in job_uids(f"{data_dir}/logs"):
+        size, newest_s = _disk_usage(f"{data_dir}/logs/{name}")
+        jobs.append((newest_s, size, name))
+    total, removed = sum(size for _, size, _ in jobs), []
+    for newest_s, size, uid in sorted(jobs):
+        if uid not in running and (newest_s < older_than_s or total > bytes_max):
+            remove_tree(f"{data_dir}/logs/{uid}")
+            total -= size
+            removed.append(uid)
+    return removed, total
+
+
+def job_uids(directory: str) -> list[int]:
+    """Return the uids of the jobs that have a subdirectory. Tasks may have made others with any name."""
+    return sorted(int(name) for name in _names(directory) if _is_number(name))
+
+
+def _is_number(name: str) -> bool:
+    return name.isascii() and name.isdigit() and len(name) <= 15
+
+
+def _disk_usage(path: str) -> tuple[int, float]:
+    """Return the size on disk in bytes, and the time of the last write."""
+    size, newest_s = 0, 0.0
+    for directory, below, names in os.walk(path):
+        if directory != path:
+            below.clear()  # logs are in the directories of groups; a task may have made deeper ones
+        for entry in (directory, *(f"{directory}/{name}" for name in names)):
+            try:
+                stat = os.lstat(entry)
+            except FileNotFoundError:
+                continue
+            size += stat.st_blocks * 512
+            newest_s = max(newest_s, stat.st_mtime)
+    return size, newest_s
+
+
+def _size(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except FileNotFoundError:
+        return 0
+
+
+def _names(directory: str) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # a task may have changed it
+        return []

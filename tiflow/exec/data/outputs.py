@@ -1,0 +1,169 @@
+"""Output files of tasks: those that match the job's `outputs` are kept, the others are removed and logged.
+
+Standard library only: worker processes import this.
+"""
+
+import os
+import shutil
+import stat
+from collections.abc import Container, Iterator, Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from itertools import pairwise
+from typing import BinaryIO, TypedDict
+
+from tiflow.exec.data import layout
+from tiflow.exec.data.unpacking import end_ns, is_unchanged
+from tiflow.exec.linux.trees import make_writable, open_regular
+from tiflow.spec.packs import BYTECODE_DIR
+
+FILES_MAX = 10_000  #: number of files that are kept for one attempt
+BYTES_MAX = 100 << 30  #: total size of these files
+DEPTH_MAX = 100  #: levels of directories; functions of the standard library recurse for each
+NAMED_MAX = 5  #: file names in a log line
+
+
+def collect(
+    directory: str,
+    patterns: Sequence[str],
+    kept: str,
+    start: str | None = None,
+    spared: Container[str] = (),
+    is_pool: bool = False,
+) -> list[str]:
+    """Move the matching files from `directory` to the new directory `kept`. Symbolic links are not moved, because
+    they may point anywhere. The caller removes the remaining files. A process that died may have begun this.
+
+    The files are synced to disk, because nothing could tell after a power cut that one is empty or missing.
+
+    `start`: if the directory has files that the client has sent, where the task started in it. Patterns are relative
+    to this, and unchanged files are skipped. `spared`: files that the caller does not remove.
+
+    Return lines for the task's log. Raises OSError if a file cannot be moved.
+    """
+    if patterns:
+        os.makedirs(kept, exist_ok=True)  # an empty directory means that the attempt has no output files
+    split = [_split(pattern) for pattern in patterns]
+    files = size = left_size = 0
+    left: list[str] = []
+    beyond: list[str] = []
+    unpacked_ns = end_ns(directory) if patterns and start is not None else None
+    for whole in _files(directory):
+        path = f"{directory}/{whole}"
+        status = os.lstat(path)
+        if start is not None and (is_unchanged(whole, status, unpacked_ns) or BYTECODE_DIR in whole.split("/")):
+            continue
+        name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
+        is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
+        if not (is_inside and any(_matches(name, pattern) for pattern in split)):
+            if whole not in spared:
+                left.append(name)
+                left_size += status.st_size
+        elif files == FILES_MAX or size + status.st_size > BYTES_MAX:
+            beyond.append(name)
+        else:
+            files, size = files + 1, size + status.st_size
+            target = f"{kept}/{_text(name)}"
+            os.makedirs(os.path.dirname(target), exist_ok=True)
+            make_writable(os.path.dirname(path))
+            shutil.move(path, target)
+            _sync(target)
+    if patterns:
+        for parent, _, _ in os.walk(kept):
+            _sync(parent)
+    lines = []
+    if patterns and not files:
+        lines.append(f"no file matches outputs = {list(patterns)}")
+    if beyond:
+        lines.append(
+            f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
+        )
+    if left:
+        remedy = "return their content, or use `run_python` with `outputs`" if is_pool else "`outputs` keeps files"
+        lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
+    return [f"tiflow: {line}" for line in lines]
+
+
+def _sync(path: str) -> None:
+    with suppress(PermissionError):  # the task has made it unreadable
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+
+class KeptFile(TypedDict):
+    group: str
+    index: int
+    attempt: int
+    name: str  #: "": the attempt has no files
+    size_bytes: int
+
+
+def kept(data_dir: str, job_uid: int) -> Iterator[KeptFile]:
+    """Yield the files of a job on this executor, ordered by group and task."""
+    for group, index, attempt, path in layout.attempts_with_files(data_dir, job_uid):
+        # `collect` stores only valid names, but a task may have written here
+        for name in [name for name in _files(path) if _text(name) == name] or [""]:
+            size = os.lstat(f"{path}/{name}").st_size if name else 0
+            yield KeptFile(group=group, index=index, attempt=attempt, name=name, size_bytes=size)
+
+
+def open_kept(path: str, name: str) -> BinaryIO:
+    """Open a file in a directory of results or output files. Raises FileNotFoundError, also for paths that leave
+    it, or another OSError."""
+    wanted = f"{os.path.realpath(os.path.dirname(path))}/{os.path.basename(path)}/{name}"
+    if not os.path.isfile(wanted) or os.path.realpath(wanted) != wanted:
+        raise FileNotFoundError(name)
+    file = open(wanted, "rb", opener=open_regular)  # noqa: SIM115
+    # a task may still have the directory open, and have put a link there since the check
+    if os.readlink(f"/proc/self/fd/{file.fileno()}") != wanted:
+        file.close()
+        raise FileNotFoundError(name)
+    return file
+
+
+def _files(directory: str) -> Iterator[str]:
+    """Yield the paths of all files and links, relative to `directory`, in order. Directories below DEPTH_MAX count
+    as links, so they are not kept."""
+    for parent, directories, names in os.walk(directory):
+        if parent.count("/", len(directory)) == DEPTH_MAX:
+            names += directories
+            directories.clear()
+        directories.sort()
+        links = [name for name in directories if os.path.islink(f"{parent}/{name}")]
+        for name in sorted(names + links):
+            yield f"{parent}/{name}"[len(directory) :].lstrip("/")
+
+
+def _split(pattern: str) -> tuple[str, ...]:
+    """Return the parts of a pattern, with one `**` for several in a row."""
+    parts = [part for part in pattern.split("/") if part not in ("", ".")]
+    return tuple(part for before, part in pairwise(["", *parts]) if not before == part == "**")
+
+
+def _matches(name: str, pattern: tuple[str, ...]) -> bool:
+    """Whether a path, or a directory that contains it, matches. `**` matches any number of directories."""
+    end = len(pattern)
+
+    def skip(at: set[int]) -> set[int]:
+        return at | {position + 1 for position in at if position < end and pattern[position] == "**"}
+
+    at = skip({0})  #: positions in the pattern that the parts so far can have reached
+    for part in name.split("/"):
+        if end in at:
+            return True
+        stay = {position for position in at if pattern[position] == "**"}
+        at = skip(stay | {position + 1 for position in at - stay if fnmatchcase(part, pattern[position])})
+    return end in at
+
+
+def _named(names: list[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return _text(", ".join(names[:NAMED_MAX]) + more)
+
+
+def _text(name: str) -> str:
+    """Return a file name as valid text: bytes that are not UTF-8 are escaped."""
+    return os.fsencode(name).decode(errors="backslashreplace")

@@ -1,0 +1,55 @@
+"""Storage of task results: small ones are part of the report, larger ones are stored here or in a shared store.
+
+Worker processes and members import this.
+"""
+
+import hashlib
+
+from msgspec import Struct
+
+from tiflow.base import shared_store
+from tiflow.exec.data import layout
+from tiflow.exec.linux.trees import create_file
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, KeptResult, Result
+
+
+class ResultTooLarge(Exception):
+    """The result exceeds `result-bytes-max`; a retry would not help."""
+
+
+class Keeper(Struct, frozen=True):
+    box: str
+    result_bytes_max: int
+    results_url: str = (
+        ""  #: URL of the shared store; "": large results are stored in the box, from which the agent moves them
+    )
+
+    def keep(self, job_uid: int, group: str, index: int, attempt: int, data: bytes) -> Result:
+        """Store an encoded result, if it is large. Return the result itself, or a reference to it.
+
+        Raises:
+            ResultTooLarge: The result is too large.
+            OSError: The disk is full; the task may succeed on another executor.
+        """
+        if len(data) <= RESULT_INLINE_BYTES_MAX:
+            return data
+        if len(data) > self.result_bytes_max:
+            raise ResultTooLarge(
+                f"the result must have at most {self.result_bytes_max} bytes (result-bytes-max), got {len(data)}"
+            )
+        digest = hashlib.sha256(data).hexdigest()
+        path = layout.new_result(self.box, index, attempt)
+        if self.results_url:
+            directory = layout.store_dir(layout.data_dir_of(self.box))
+            url = shared_store.result_url(self.results_url, directory, job_uid, group, index, attempt)
+            shared_store.put(url, data)
+            return KeptResult(len(data), digest, url)
+        try:
+            with create_file(path) as file:
+                file.write(data)
+        except OSError as error:
+            raise OSError(
+                f"the executor cannot keep this result of {len(data)} bytes in {layout.data_dir_of(self.box)}: "
+                f"{error.strerror}"
+            ) from error
+        return KeptResult(len(data), digest)

@@ -1,0 +1,139 @@
+"""Executes the program of a command in a forked process.
+
+Directories and programs may be on a file system that hangs, so all of this runs in the new process, for which the
+guardian does not wait.
+
+Standard library only: the guardian imports this.
+"""
+
+import contextlib
+import errno
+import marshal
+import os
+import signal
+from collections.abc import Callable
+from typing import Never
+
+from tiflow.exec import MEMBER_FD_VARIABLE
+from tiflow.exec.data import unpacking
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.guardian_protocol import Message
+
+#: the machine or this process lacks resources temporarily
+TRANSIENT = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+
+
+class CannotStart(Exception):
+    """The program cannot be executed. `str` has the reason; `final`: a retry would not help."""
+
+    def __init__(self, reason: str, *, final: bool = True) -> None:
+        super().__init__(reason)
+        self.final = final
+
+
+def become(
+    order: Message, fds: list[int], usual_files: int, enter_box: Callable[[], None], *, bounded: bool
+) -> Never:
+    """Replace this process by the program of a message of `GuardianClient.start_command`.
+
+    Args:
+        fds: Descriptors of stdout and stderr, for a member of its socket to the agent, and of its secrets.
+        usual_files: The soft limit on open files, unless `order` has a limit.
+        enter_box: Restricts this process. Raises OSError.
+        bounded: Whether a cgroup limits the total memory. Otherwise each process gets a memory limit.
+
+    Raises:
+        CannotStart: The program cannot be executed.
+    """
+    program, cwd = order["argv"][0], order["cwd"]
+    try:
+        for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), *fds[:2])):
+            os.dup2(fd, number)
+        env = order["env"]
+        if "has_secrets" in order:
+            *fds, secrets = fds
+            env |= marshal.loads(os.pread(secrets, os.fstat(secrets).st_size, 0))
+        if len(fds) > 2:
+            os.set_inheritable(fds[2], True)
+            env |= {MEMBER_FD_VARIABLE: str(fds[2])}
+        for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would inherit that
+            procs.set_handler(signum, procs.DEFAULT_HANDLER)
+        limits = order["limits"]
+        try:
+            enter_box()
+        except OSError as error:
+            raise CannotStart(f"the sandbox cannot be set up: {error.strerror}", final=False) from None
+        if order.get("packs"):
+            _unpack(*order["packs"])
+        if cwd:
+            _enter(cwd, order["directory"])
+        procs.limit_open_files(usual_files)
+        procs.limit(limits, memory=not bounded)
+        _execute(order["argv"], env)
+    except FileNotFoundError:
+        raise CannotStart(f"program {program!r} not found on this executor") from None
+    except PermissionError as error:
+        raise CannotStart(f"program {program!r} may not be executed: {error.strerror}") from None
+    except OSError as error:
+        reason = f"program {program!r} could not be started: {error.strerror}"
+        raise CannotStart(reason, final=error.errno not in TRANSIENT) from None
+    except ValueError as error:
+        raise CannotStart(f"program {program!r} could not be started: {error}") from None
+
+
+def _unpack(paths: list[str], task: int, directory: str, reserve_bytes: int, has_outputs: bool) -> None:
+    try:
+        unpacking.unpack_for_command(paths, task, directory, reserve_bytes, has_outputs)
+    except OSError as error:
+        raise CannotStart(f"the files of this task cannot be unpacked: {error}", final=False) from None
+
+
+def _enter(cwd: str, directory: str) -> None:
+    """Change to `directory` if that is possible on this machine, otherwise to `cwd`."""
+    if directory:
+        with contextlib.suppress(OSError):
+            os.chdir(directory)
+            return
+    try:
+        os.chdir(cwd)
+    except OSError as error:
+        raise CannotStart(f"the working directory {cwd!r} cannot be entered: {error.strerror}") from None
+
+
+def _execute(argv: list[str], env: dict[str, str]) -> Never:
+    """Execute a program like execvp(3), with the PATH of `env`. Text files without "#!" are run by /bin/sh."""
+    program, missing = argv[0], FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    directories = env.get("PATH", os.defpath).split(":")
+    paths = [program] if "/" in program else [f"{directory or '.'}/{program}" for directory in directories]
+    refused: Exception = missing
+    for path in paths:
+        if len(paths) > 1 and not os.access(path, os.F_OK):  # cheaper than an execve that fails
+            continue
+        try:
+            os.execve(path, argv, env)
+        except (FileNotFoundError, NotADirectoryError):
+            if line := _interpreter_line(path):
+                refused = CannotStart(f"program {program!r} begins with {line!r}, but that program is missing")
+        except PermissionError as error:
+            refused = error  # another directory may have one that can be executed
+        except OSError as error:
+            if error.errno != errno.ENOEXEC or not _is_text(path):
+                raise
+            os.execve("/bin/sh", ["/bin/sh", path, *argv[1:]], env)
+    raise refused
+
+
+def _interpreter_line(path: str) -> str:
+    """Return the line of a script that begins with "#!", with the carriage return that Windows adds; "" if none."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        if (line := file.readline(256)).startswith(b"#!"):
+            return os.fsdecode(line.removesuffix(b"\n"))
+    return ""
+
+
+def _is_text(path: str) -> bool:
+    try:
+        with open(path, "rb") as file:
+            return b"\0" not in file.read(256)
+    except OSError:
+        return False

@@ -1,0 +1,200 @@
+"""Runs tasks as another user than their executor (`sandbox.user`), or with a uid of their own and its groups.
+
+Each child of the guardian takes its uid before it runs code of a task, and owns only its box. Where the agent follows
+paths that a running task controls, it does so with the permissions of that task (`file_access`). Otherwise a symbolic
+link could make it read or remove its own files.
+
+Standard library only: the guardian imports this.
+"""
+
+import contextlib
+import errno
+import grp
+import math
+import os
+import pwd
+import stat
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tiflow.exec.linux import procs, syscalls
+
+_CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
+_PR_SET_DUMPABLE = 4
+_OF_EXECUTOR = ("results", "files", "logs", "journal", "lock", "executor.json", "histories.json")  #: see `layout`
+
+
+class Unusable(Exception):
+    """Tasks cannot run as this user. `str` has the reason and the remedy."""
+
+
+class TaskUser(NamedTuple):
+    name: str
+    uid: int
+    gid: int
+    home: str
+
+    @classmethod
+    def named(cls, name: str) -> "TaskUser":
+        """Raises Unusable."""
+        try:
+            entry = pwd.getpwnam(name)
+        except (KeyError, ValueError):
+            raise Unusable("there is no such user; create it with useradd") from None
+        return cls(name, entry.pw_uid, entry.pw_gid, entry.pw_dir)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name}
+
+    def become(self, uid: int, further_gid: int = 0) -> None:
+        """Give a child of the guardian this uid and the group of this user, permanently and without capabilities.
+        Its stdout and stderr must be its own pipes already. Raises OSError."""
+        parent = os.getppid()
+        for fd in (1, 2):
+            os.fchown(fd, uid, self.gid)  # programs open /dev/stdout
+        if uid != self.uid:
+            os.umask(0o002)  # later tasks have other uids, and must be able to continue with its files
+        if further_gid:
+            os.setgroups([*os.getgroups(), further_gid])
+        os.setresgid(self.gid, self.gid, self.gid)
+        os.setresuid(uid, uid, uid)
+        syscalls.keep_capabilities(0)  # the kernel drops them only if the previous user was root
+        syscalls.forbid_new_privileges()
+        # a change of the user resets both of these; the first gives access to /proc/self
+        syscalls.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)
+        procs.die_with_parent(parent)
+
+
+_user: TaskUser | None = None  #: set in the agent only; global, like the credentials of a process
+
+
+def set_up(name: str, uids: range, data_dir: str, private: dict[str, str]) -> TaskUser:
+    """Prepare the agent and its data directory for tasks of this user. `uids`: those of the tasks, if they have their
+    own. `private`: files that they must not be able to read, by their settings. Raises Unusable, OSError."""
+    global _user
+    user = TaskUser.named(name)
+    if user.uid in (0, os.geteuid()):
+        raise Unusable("must be neither root nor the user of the executor; create a user for tasks")
+    if missing := missing_capabilities():
+        raise Unusable(f"the executor lacks {', '.join(missing)}; grant them, or start it as root")
+    if uids:
+        _check_uids(uids, user)
+    os.initgroups(name, user.gid)  # children and `file_access` keep the supplementary groups of this process
+    _user = user
+    _divide(data_dir)
+    with file_access():
+        if not os.path.isdir(f"{os.path.abspath(data_dir)}/."):
+            raise Unusable(f"this user cannot enter a parent of data-dir = {data_dir}; use another directory")
+    for key, path in private.items():
+        if path and can_read(path):
+            raise Unusable(f"this user can read {key} = {path}; give it to the executor's user, with mode 0600")
+    return user
+
+
+def is_set_up() -> bool:
+    return _user is not None
+
+
+def missing_capabilities() -> list[str]:
+    effective = syscalls.capabilities()
+    return [capability for capability, bit in _CAPABILITIES.items() if not effective >> bit & 1]
+
+
+def _check_uids(uids: range, user: TaskUser) -> None:
+    if os.getegid() in os.getgrouplist(user.name, user.gid):
+        raise Unusable(
+            "is in the group of the executor, so tasks could read each other's files; remove it from there"
+        )
+    taken = [one.pw_name for one in pwd.getpwall() if one.pw_uid in uids] + ["this executor"] * (os.geteuid() in uids)
+    if taken:
+        raise Unusable(f"task-uids has the uid of {taken[0]}; choose an unused range")
+    if groups := [one.gr_name for one in grp.getgrall() if one.gr_gid in uids]:  # see `project_groups`
+        raise Unusable(f"task-uids has the gid of the group {groups[0]}; choose an unused range")
+    for kind in ("uid", "gid"):
+        mapped = [[*map(int, line.split())] for line in procs.read(f"/proc/self/{kind}_map").splitlines()]
+        if not any(first <= uids.start and uids.stop <= first + count for first, _, count in mapped):
+            raise Unusable(
+                f"task-uids has {kind}s that this container lacks; choose a range in /proc/self/{kind}_map"
+            )
+
+
+@contextlib.contextmanager
+def file_access(uid: int | None = None) -> Iterator[None]:
+    """Access files with the permissions of the tasks with this uid; None: of their user. This affects the calling
+    thread, so the block must not await."""
+    if _user is None:
+        yield
+        return
+    own_gid, own_uid = syscalls.libc.setfsgid(_user.gid), syscalls.libc.setfsuid(_user.uid if uid is None else uid)
+    try:
+        yield
+    finally:
+        syscalls.libc.setfsuid(own_uid)
+        syscalls.libc.setfsgid(own_gid)
+
+
+def make_shared_dir(path: str, uid: int) -> None:
+    """Make a directory for the tasks with this uid, which the agent can use, too. Raises OSError."""
+    os.mkdir(path, 0o700)
+    if _user is not None:
+        os.chmod(path, 0o770)
+        os.chown(path, uid, os.getegid())
+
+
+def give(fd: int, uid: int) -> None:
+    """Make tasks the owner of an open file. Raises OSError."""
+    if _user is not None:
+        os.fchown(fd, uid, _user.gid)
+
+
+@file_access()
+def can_read(path: str) -> bool:
+    try:
+        os.close(os.open(path, os.O_RDONLY))
+    except OSError:
+        return False
+    return True
+
+
+def take(top: str, entries_max: float = math.inf) -> None:
+    """Make a tree of tasks private to the agent, which must own its parent. A directory is taken before it is listed,
+    so that a running task cannot change it meanwhile. Raises OSError."""
+    pending, own = [top], os.geteuid()
+    while pending:
+        status = os.lstat(path := pending.pop())
+        if stat.S_ISDIR(status.st_mode):
+            os.lchown(path, own, -1)
+            os.chmod(path, 0o700)
+            with os.scandir(path) as entries:
+                for entry in entries:
+                    if (entries_max := entries_max - 1) < 0:
+                        raise OSError(errno.E2BIG, "there are too many")
+                    pending.append(entry.path)
+        elif stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
+            os.lchown(path, own, -1)
+            os.chmod(path, status.st_mode & 0o700 | 0o400)
+        elif status.st_uid == own:  # a hard link to one of its files
+            os.unlink(path)
+
+
+def _divide(data_dir: str) -> None:
+    """Make each part of the data directory private. Tasks can only pass through it, to their boxes."""
+    os.makedirs(data_dir, 0o700, exist_ok=True)
+    if os.path.realpath(data_dir) in ("/", "/tmp", "/var/tmp"):
+        raise Unusable(f"data-dir = {data_dir} is shared with other programs; use a directory below it")
+    os.chown(data_dir, os.geteuid(), os.getegid())
+    os.chmod(data_dir, 0o711)
+    for path in (f"{data_dir}/{name}" for name in _OF_EXECUTOR):
+        with contextlib.suppress(OSError):  # missing, or with a path that is too long
+            status = os.lstat(path)
+            # tasks of earlier releases owned their results and files. `take` begins at the top, so a mark tells
+            # whether it has finished
+            mark = f"{path}.converting"
+            if status.st_uid != os.geteuid() or os.path.exists(mark):
+                with contextlib.suppress(OSError):  # a full disk
+                    os.close(os.open(mark, os.O_CREAT | os.O_WRONLY, 0o600))
+                take(path)
+                os.unlink(mark)
+            elif status.st_mode & 0o077:
+                os.chmod(path, status.st_mode & 0o700)

@@ -1,0 +1,115 @@
+"""The gate of an executor's gRPC port. It knows no users: a caller is a master, or has a ticket from the leader."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from operator import attrgetter
+from typing import Any
+
+from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
+from tiflow.rpc.floods import Floods
+from tiflow.rpc.server import Connections, Uploads
+from tiflow.security import rights
+from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, USER, VIEWER, Principal
+from tiflow.security.signed import Ticket, read_ticket
+
+_READER, _MEMBER = Principal(USER, "with a ticket", VIEWER), Principal(EXECUTOR, "with a ticket")
+_ENDED = "the ticket has ended; get a new one from the leader"
+
+
+class Gate:
+    """`key` signs tickets and the tokens of tasks."""
+
+    def __init__(self, uid: str, key: bytes, connections: Connections, *, is_insecure: bool) -> None:
+        self.key = key
+        self.floods = Floods()
+        self._uid = uid.encode()
+        self._connections = connections
+        self._is_insecure = is_insecure
+        self._access = pb.Access(is_required=True)
+        self._is_closed = False  #: whether a leader has required authentication, which is permanent
+        self._leader_ms = 0
+        self._uploads = Uploads(), Uploads()  #: of readers, who can also read through a master, and of members
+        self._following: dict[asyncio.Timeout, Ticket] = {}
+
+    def take_access(self, access: pb.Access) -> None:
+        self._access = access
+        self._is_closed |= access.is_required
+        self._end_invalid()
+
+    def take_time(self, leader_ms: int) -> None:
+        """Tickets expire by the leader's clock, so a wrong clock here does no harm."""
+        self._leader_ms = leader_ms
+        self._end_invalid()
+
+    @asynccontextmanager
+    async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
+        """Guard a call; see `GuardedServer`. A stream that follows output ends with its ticket."""
+        try:
+            ticket = self._identify(context)
+        except TiflowError:
+            self.floods.refuse(context.peer())
+            raise
+        self.floods.accept(context.peer())
+        if ticket is None:
+            yield None
+            return
+        request = await self._read(method, context, ticket)
+        if not getattr(request, "follow", False):
+            yield request
+            return
+        scope = asyncio.timeout(None)
+        try:
+            async with scope:
+                self._following[scope] = ticket
+                yield request
+        except TimeoutError:
+            raise Unauthenticated(_ENDED) from None
+        finally:
+            del self._following[scope]
+
+    def _identify(self, context: Any) -> Ticket | None:
+        """Return the ticket of a caller; None if it needs none."""
+        metadata = dict(context.invocation_metadata() or ())
+        if metadata.get(EXPECTED_UID, self._uid) != self._uid:
+            raise Unavailable("the address leads to another executor; check advertise-addr")
+        if self._is_trusted(context, metadata):
+            return None
+        if (ticket := read_ticket(self.key, metadata.get(TICKET, b""))) is None:
+            raise Unauthenticated("an executor serves only masters, and callers with a ticket; upgrade the client")
+        if not self._is_valid(ticket):
+            raise Unauthenticated(_ENDED)
+        return ticket
+
+    def _is_trusted(self, context: Any, metadata: dict[str, Any]) -> bool:
+        if self._is_insecure:
+            return True
+        connected = self._connections.identify(context, metadata)
+        if connected is not None and connected.kind == MASTER:
+            return True
+        if self._is_closed or self._access.is_required:
+            return False
+        # during an upgrade, as before it
+        return not self._connections.uses_tls or (connected is not None and connected.kind in (UNVERIFIED, EXECUTOR))
+
+    async def _read(self, method: str, context: Any, ticket: Ticket) -> Any:
+        """Return the request, if the ticket allows it."""
+        right = rights.check(_MEMBER if ticket.member else _READER, method)
+        request = await self._uploads[bool(ticket.member)].read(context)
+        if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
+            raise PermissionDenied(f"{method}: the ticket is for another job")
+        if right.project and attrgetter(right.project)(request) != ticket.project:
+            raise PermissionDenied(f"{method}: the ticket is not for the data of this project")
+        if type(request) is pb.DeliverRequest and (request.sender, request.attempt) != ticket.member:
+            raise PermissionDenied(f"{method}: the ticket is for another sender")
+        return request
+
+    def _is_valid(self, ticket: Ticket) -> bool:
+        return ticket.expires_at_ms > self._leader_ms and ticket.revoked_revision >= self._access.revoked_revision
+
+    def _end_invalid(self) -> None:
+        for scope, ticket in self._following.items():
+            if not (self._is_valid(ticket) or scope.expired()):
+                scope.reschedule(0)

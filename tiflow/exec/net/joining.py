@@ -1,0 +1,205 @@
+"""The certificate of an executor that the masters sign. Its key never leaves its data directory."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+from msgspec.structs import replace
+
+from tiflow.base.values import format_address, parse_address
+from tiflow.config.executor import ExecutorConfig
+from tiflow.config.security import OWN_TLS
+from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.security import tokens
+from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, public_key_of
+from tiflow.security.files import write_file
+from tiflow.security.principal import EXECUTOR
+from tiflow.security.tls import Tls, covers, trust_on_first_use
+
+CALL_S = 3.0
+CHECK_S = 2.0  #: interval at which the need of a new certificate is checked
+RETRY_S_MAX = 60.0
+RENEWALS = 24  #: per validity, so that an executor can be down for nearly all of it
+
+log = structlog.get_logger()
+
+
+class _NeedsToken(Unauthenticated):
+    """The masters would accept this executor only with a token, and it has none."""
+
+
+class Enrollment:
+    """Gets and renews the certificate."""
+
+    def __init__(self, config: ExecutorConfig, data_dir: str) -> None:
+        self._config, self._security = config, config.security
+        self._host, self._port = parse_address(config.advertise_addr, "advertise-addr")
+        self._token_file = Path(self._security.token_file or f"{data_dir}/join-token")
+        own = Path(data_dir, OWN_TLS)
+        own.mkdir(exist_ok=True)
+        own.chmod(0o711)  # tasks read the CA
+        self._ca = own / "ca.pem"
+        paths = self._security.ca_path or str(self._ca), str(own / "executor.pem"), str(own / "executor-key.pem")
+        self._tls = Tls(*paths, self._security.cert_allowed_cn)
+
+    @property
+    def address(self) -> str:
+        """The address to advertise, for which the certificate is valid."""
+        return format_address(self._host, self._port)
+
+    def wait(self) -> Tls:
+        """Return a valid certificate. Without one, wait for a master and a token. Raises Rejected, OSError."""
+        has_asked = False
+        while not self._fits():
+            try:
+                self._obtain(list(self._config.join))
+                self._adopt_host()
+                self._tls.check_process(EXECUTOR, self._host)
+            except _NeedsToken as error:
+                self._ask_for_token(str(error))
+                has_asked = True
+                time.sleep(CHECK_S)
+            except (Unavailable, OutcomeUnknown) as error:
+                log.warning("join_waits", throttle="join", reason=str(error))
+                time.sleep(CHECK_S / 4)
+            except (Unauthenticated, PermissionDenied, InvalidArgument) as error:
+                if self._has_expired():
+                    # the clock may be corrected soon, and a supervisor does not restart a process that was refused
+                    reason = f"its certificate has expired, or the clock of this machine is ahead: {error}"
+                    log.warning("join_waits", throttle="join", reason=reason)
+                elif has_asked:
+                    self._ask_for_token(str(error))
+                else:
+                    raise
+                time.sleep(CHECK_S)
+        return self._tls
+
+    async def renew(self, masters: Callable[[], list[str]], is_connected: Callable[[], bool]) -> None:
+        """Keep the certificate valid. Without a session it may be revoked, so a new token is tried, too."""
+        pause_s, was_connected = CHECK_S, True
+        while True:
+            await asyncio.sleep(pause_s)
+            is_cut_off, was_connected = not (was_connected or is_connected()), is_connected()
+            try:
+                if is_cut_off:
+                    await asyncio.to_thread(self._check_authority, masters())
+                if self._is_due() or (is_cut_off and self._has_token()):
+                    await asyncio.to_thread(self._obtain, masters())
+                pause_s = CHECK_S
+            except (TiflowError, OSError) as error:
+                log.warning("certificate_not_renewed", throttle="join", reason=str(error))
+                pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    def _ask_for_token(self, reason: str) -> None:
+        log.warning(
+            "token_needed",
+            throttle=("token", reason),
+            reason=f"{reason}; run this command on the machine of a master, and save its output on this machine",
+            command=f"tiflow executor token --name {self._name()}",
+            save_as=str(self._token_file.absolute()),
+        )
+
+    def _name(self) -> str:
+        """Return the name under which this executor would join. A token may have another one."""
+        if self._config.name:
+            return self._config.name
+        with suppress(InvalidArgument):
+            return self._tls.own()[1].name
+        return self._config.address_name
+
+    def _adopt_host(self) -> None:
+        """Follow the masters if they have signed for another host, because the advertised one is a master's."""
+        hosts = hosts_of(Path(self._tls.cert_path))
+        if not any(covers(host, self._host) for host in hosts):
+            self._host = hosts[0]
+            reason = f"advertise-addr = {self._config.advertise_addr}: is on another machine, which runs a master"
+            log.warning("advertise_addr_replaced", reason=reason, advertise_addr=self.address)
+
+    def _check_authority(self, masters: list[str]) -> None:
+        """Warn if the masters have another CA than the one that this executor has joined with."""
+        with suppress(Unavailable):
+            shown = trust_on_first_use(masters).ca_pem
+            if not is_signed_by(Path(self._tls.cert_path).read_bytes(), shown):
+                reason = (
+                    "the masters have another CA than when this executor joined; if the cluster was created anew, "
+                    f"stop this executor, delete {self._config.data_dir}, and start it again"
+                )
+                log.warning("other_cluster", throttle="other_cluster", reason=reason)
+
+    def _has_token(self) -> bool:
+        """Whether the file has content. A shell creates it before the command that fills it has run."""
+        try:
+            return self._token_file.stat().st_size > 0 or not self._token_file.is_file()
+        except FileNotFoundError:
+            return False
+
+    def _fits(self) -> bool:
+        with suppress(InvalidArgument):
+            return self._config.name in ("", self._tls.check_process(EXECUTOR, self._host).name)
+        return False
+
+    def _has_expired(self) -> bool:
+        with suppress(InvalidArgument):
+            return self._tls.own()[1].expires_at_ms <= time.time() * 1_000
+        return False
+
+    def _is_due(self) -> bool:
+        with suppress(InvalidArgument, OSError):
+            since_s, until_s = Path(self._tls.cert_path).stat().st_mtime, self._tls.own()[1].expires_at_ms / 1_000
+            return not since_s <= time.time() < since_s + (until_s - since_s) / RENEWALS
+        return True
+
+    def _obtain(self, masters: list[str]) -> None:
+        """Ask with the current certificate, or else with the token, or else without a proof."""
+        try:
+            self._tls.check()
+            self._request(MasterChannel(masters, CALL_S, tls=self._tls), self._config.name, "certificate_obtained")
+        except TiflowError as error:
+            if self._has_token():
+                self._join_with_token(masters)
+            elif Path(self._tls.cert_path).exists():
+                if isinstance(error, InvalidArgument | Unauthenticated):
+                    raise _NeedsToken(str(error)) from None
+                raise
+            elif self._security.token_file:  # whoever names a token does not want to trust the first certificate
+                raise _NeedsToken(f"token-file = {self._token_file}: is missing or empty") from None
+            elif self._security.open_join:
+                self._join_without_token(masters)
+            else:
+                raise _NeedsToken("an executor that is reachable from other machines needs a token") from None
+
+    def _join_with_token(self, masters: list[str]) -> None:
+        token = tokens.read_token(str(self._token_file), "token-file")
+        tls = None
+        if self._security.ca_path:
+            tls = Tls(self._security.ca_path)
+        elif not tokens.authority_of(token):
+            raise InvalidArgument(
+                f"token-file = {self._token_file}: does not name the CA of the cluster; use a token from "
+                "`tiflow executor token`, or set ca-path"
+            )
+        self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
+
+    def _join_without_token(self, masters: list[str]) -> None:
+        tls = Tls(self._security.ca_path) if self._security.ca_path else trust_on_first_use(masters)
+        try:
+            self._request(MasterChannel(masters, CALL_S, tls=tls, anonymous=True), self._name(), "executor_joined")
+        except Unauthenticated as error:
+            raise _NeedsToken(str(error)) from None
+
+    def _request(self, channel: MasterChannel, name: str, event: str) -> None:
+        request = api.IssueCertificate(name, self._host, public_key_of(Path(self._tls.key_path)))
+        with channel:
+            authorities, certificate = channel.call(request)
+        is_own = is_key_of(Path(self._tls.key_path).read_bytes(), certificate)
+        if not (is_own and is_signed_by(certificate, authorities)):
+            raise Unavailable(f"{channel.preferred} has not answered with a valid certificate")
+        write_file(self._ca, authorities, mode=0o644)
+        write_file(Path(self._tls.cert_path), certificate, mode=0o644)
+        name = replace(self._tls).own()[1].name  # of the new file, which may not be in use yet
+        log.info(event, name=name)

@@ -1,0 +1,85 @@
+"""The optional HTTP server of an executor: /healthz, /readyz and /metrics. See docs/monitoring.md."""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
+
+from starlette.applications import Starlette
+
+from tiflow import __version__
+from tiflow.daemon.log import dropped_lines
+from tiflow.daemon.metrics import Page, ProcessMetrics
+from tiflow.exec.data.disk import DiskMonitor
+from tiflow.exec.net.session import Session
+from tiflow.exec.run.runner import Runner, now
+from tiflow.security import expiry
+from tiflow.security.tls import Tls
+from tiflow.store.holder import Holder
+from tiflow.web.monitoring import health_routes, metrics_route
+from tiflow.web.server import WebServer, listen
+
+CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
+
+
+class Monitoring:
+    def __init__(self, runner: Runner, session: Session, disk: DiskMonitor, data_dir: str, holder: Holder) -> None:
+        self._holder = holder
+        self._runner = runner
+        self._agent = runner.agent
+        self._session = session
+        self._disk = disk
+        self._data_dir = data_dir
+        self._process = ProcessMetrics()
+
+    @asynccontextmanager
+    async def served(self, address: str, tls: Tls | None) -> AsyncIterator[None]:
+        """Serve HTTP at `address`. Raises FailedPrecondition if it cannot be bound."""
+        app = Starlette(
+            routes=[*health_routes(self._readiness), metrics_route("/metrics", lambda: self._scrape(tls))]
+        )
+        server = WebServer(app, tls, CONNECTIONS_MAX)
+        with listen(address, "--http-addr") as listener:
+            serving = asyncio.create_task(server.serve(sockets=[listener]))
+            measuring = asyncio.create_task(self._process.measure_lag())
+            try:
+                yield
+            finally:
+                server.stop()
+                measuring.cancel()
+                await asyncio.gather(serving, measuring, return_exceptions=True)
+
+    @property
+    def _connected(self) -> bool:
+        return self._session.is_open and now() < self._agent.lease_until
+
+    def _readiness(self) -> dict[str, Any]:
+        problem = "shutting down" if self._agent.draining else self._agent.unhealthy
+        if not problem and not self._connected:
+            problem = "no session with a leader"
+        return {"ready": not problem, "reason": problem or "connected to the leader"}
+
+    async def _scrape(self, tls: Tls | None) -> str:
+        page, agent, outbox = Page(), self._agent, self._agent.outbox
+        used = min(agent.busy_slots, agent.slots)
+        page.gauge("tiflow_build_info", "The release", {__version__: 1}, "version")
+        page.gauge("tiflow_executor_connected", "1 with a session and a lease", self._connected)
+        page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots - used, "used": used}, "state")
+        page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", outbox.totals, "outcome")
+        page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.worker_starts)
+        page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(outbox))
+        with suppress(OSError):
+            free = shutil.disk_usage(self._data_dir).free
+            page.gauge("tiflow_executor_disk_free_bytes", "Free space in the data directory", free)
+        if self._disk.logs_bytes is not None:
+            page.gauge("tiflow_executor_logs_bytes", "Size of the logs of tasks", self._disk.logs_bytes)
+        page.gauge(
+            "tiflow_executor_data_bytes", "Data of jobs and clients in its store", self._holder.store.size_bytes()
+        )
+        fetched_bytes = self._holder.fetched_bytes
+        page.counter("tiflow_executor_data_fetched_bytes_total", "Data from executors and masters", fetched_bytes)
+        page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
+        self._process.write(page)
+        expiry.write_metrics(page, tls)
+        return str(page)

@@ -1,0 +1,62 @@
+"""The timing of a session. In a large cluster, the leader stretches it: see `tiflow.master.leader.leases`."""
+
+from random import Random
+
+from msgspec import Struct
+
+from tiflow.config.timings import TTL_PER_STRETCH
+from tiflow.rpc import tiflow_pb2 as pb
+
+BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.25
+CONNECT_S_MAX = 1.0
+WELCOME_S_MAX = 3.0  #: a new leader replies only after the first entry of its term is applied
+GUESS_S, GUESS_S_MAX = 2.0, 10.0  #: see `Pace.take_timeout`
+
+
+class Pace(Struct):
+    """The durations that the leader has sent last. The defaults apply before the first session."""
+
+    ttl_s: float = 5.0
+    keepalive_s: float = 0.5
+    stretch_s: float = 0.0
+    from_leader: bool = False
+
+    @classmethod
+    def of(cls, welcome: pb.Welcome) -> "Pace":
+        return cls(welcome.ttl_ms / 1_000, welcome.keepalive_ms / 1_000, welcome.stretch_ms / 1_000, from_leader=True)
+
+    def take_grant(self, grant: pb.LeaseGrant) -> float:
+        """Adopt the stretch of a grant, and return the TTL of its lease."""
+        self.stretch_s = grant.stretch_ms / 1_000
+        return max(self.ttl_s + TTL_PER_STRETCH * self.stretch_s, grant.hold.ttl_ms / 1_000)
+
+    def take_timeout(self) -> None:
+        """Guess a longer stretch while it is unknown: the masters may be busy with many executors that join."""
+        if not self.from_leader:
+            self.stretch_s = min(self.stretch_s + GUESS_S, GUESS_S_MAX)
+
+    @property
+    def connect_s_max(self) -> float:
+        return CONNECT_S_MAX + self.stretch_s / 4
+
+    @property
+    def welcome_s_max(self) -> float:
+        return WELCOME_S_MAX + self.stretch_s / 2
+
+    @property
+    def interval_s(self) -> float:
+        """The time between two heartbeats."""
+        return self.keepalive_s + self.stretch_s
+
+    @property
+    def silence_s_max(self) -> float:
+        """The time without a message after which the executor looks for another leader."""
+        return max(2.5 * self.keepalive_s, self.ttl_s / 4) + 1.5 * self.stretch_s
+
+    def backoff_s(self, rng: Random, failures: int, lease_left_s: float, *, knows_leader: bool) -> float:
+        """Return the pause before the next connection. The executors of a large cluster spread their attempts, which
+        would otherwise overload the masters during an election, but leave time for several before the lease ends."""
+        spread_s = 0.0 if knows_leader else self.stretch_s / 2
+        if lease_left_s > 0:
+            spread_s = min(spread_s, lease_left_s / 4)
+        return rng.uniform(BACKOFF_S_MIN, min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(failures, 5)) + spread_s)

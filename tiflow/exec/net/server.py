@@ -1,0 +1,222 @@
+"""The gRPC server of an executor: large results, output files and logs, and requests to members."""
+
+import asyncio
+import hashlib
+import os
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from typing import Any, TypeAlias
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.base import shared_store
+from tiflow.config.executor import ExecutorConfig
+from tiflow.daemon.log import recent_lines
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
+from tiflow.exec.data import layout, logs, outputs
+from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.recent_output import RecentOutput
+from tiflow.exec.run.members import Members
+from tiflow.rpc import status
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
+from tiflow.spec.diagnosis import HostInfo
+from tiflow.spec.items import items_encode
+from tiflow.spec.masking import masked_settings
+from tiflow.spec.rules import check_id
+
+CHUNK_BYTES = 256 << 10
+LOG_CHUNK_BYTES = 128 << 10  #: a master that serves a log has several copies of a chunk
+FOLLOW_S = 0.1
+FILES_PER_MESSAGE = 1_000
+ITEM_READERS_MAX = 16  #: helper processes
+
+_Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
+
+
+class Server(ExecutorServicer):  # type: ignore[misc]
+    """The gRPC service. `runs(job_uid, group, index, attempt)` returns whether an attempt may still write to its
+    log."""
+
+    def __init__(
+        self,
+        uid: str,
+        config: ExecutorConfig,
+        data_dir: str,
+        runs: Callable[[int, str, int, int], bool],
+        members: Members,
+        recent: RecentOutput,
+        attempts: AttemptStore,
+        read_items: Callable[[str, str], Awaitable[list[str]]],
+        inspect: Callable[[], HostInfo],
+    ) -> None:
+        self._inspect = inspect
+        self._uid = uid
+        self._config = config
+        self._data_dir = data_dir
+        self._recent = recent
+        self._runs = runs
+        self._attempts = attempts
+        self._members = members
+        self._read_items = read_items
+        self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
+        self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
+        self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
+
+    async def Deliver(self, request: pb.DeliverRequest, context: _Context) -> pb.DeliverReply:
+        try:
+            await self._members.deliver(request)
+        except TiflowError as error:
+            await status.abort(context, error)
+        return pb.DeliverReply()
+
+    async def AskMember(self, request: pb.AskMemberRequest, context: _Context) -> pb.AskMemberReply:
+        try:
+            return await self._members.ask(request)
+        except TiflowError as error:
+            await status.abort(context, error)
+
+    async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
+        try:
+            return pb.Chunk(data=await self._attempts.read(request))
+        except TiflowError as error:
+            await status.abort(context, error)
+
+    async def ReadItems(self, request: pb.ReadItemsRequest, context: _Context) -> pb.ReadItemsReply:
+        """Read items in a helper process, which is killed at the deadline of the call."""
+        try:
+            async with self._item_readers:
+                items = await self._read_items(request.glob, request.file)
+            return pb.ReadItemsReply(items=items_encode(items))
+        except OSError as error:
+            await status.abort(context, Unavailable(f"the items cannot be read: {error}"))
+        except TiflowError as error:
+            await status.abort(context, error)
+
+    async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        try:
+            group = request.group
+            check_id("group", group)  # it becomes part of a path
+            task = (self._data_dir, request.job_uid, group, request.index, request.attempt)
+            try:
+                if request.file:
+                    file = outputs.open_kept(layout.files_path(*task), request.file)
+                else:
+                    file = outputs.open_kept(*os.path.split(layout.result_path(*task)))
+            except (FileNotFoundError, PermissionError):
+                what = f"file {request.file}" if request.file else "result"
+                raise NotFound(
+                    f"{what} of task {request.index} of group {group} of the job with uid {request.job_uid}, attempt"
+                    f" {request.attempt}, not found on this executor"
+                ) from None
+        except TiflowError as error:
+            await status.abort(context, error)
+        with file:
+            while data := file.read(CHUNK_BYTES):
+                yield pb.Chunk(data=data)
+
+    async def FetchStored(self, request: pb.StoredRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        try:
+            data = await asyncio.get_running_loop().run_in_executor(self._store_reader, self._stored, request)
+        except TiflowError as error:
+            await status.abort(context, error)
+        for start in range(0, len(data), CHUNK_BYTES):
+            yield pb.Chunk(data=data[start : start + CHUNK_BYTES])
+
+    async def Identify(self, request: pb.IdentifyRequest, context: _Context) -> pb.IdentifyReply:
+        return pb.IdentifyReply(uid=self._uid)
+
+    async def OwnLog(self, request: pb.OwnLogRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
+        yield pb.Chunk(data=recent_lines())
+
+    async def Inspect(self, request: pb.InspectRequest, context: _Context) -> pb.Chunk:
+        host = self._inspect()
+        if request.in_full:
+            host = replace(host, settings=masked_settings(self._config), log=recent_lines().decode(errors="replace"))
+        return pb.Chunk(data=msgpack.encode(host))
+
+    async def ListFiles(self, request: pb.ListFilesRequest, context: _Context) -> AsyncIterator[pb.FileList]:
+        found = outputs.kept(self._data_dir, request.job_uid)
+        loop = asyncio.get_running_loop()
+        while files := await loop.run_in_executor(self._lister, lambda: list(islice(found, FILES_PER_MESSAGE))):
+            yield pb.FileList(files=[pb.KeptFile(**file) for file in files])
+
+    async def Logs(self, request: pb.LogsRequest, context: _Context) -> AsyncIterator[pb.LogChunk]:
+        try:
+            group = request.group
+            check_id("group", group)  # it becomes part of a path
+            streams = _streams(request.stream)
+            attempt = self._attempt(request)
+        except TiflowError as error:
+            await status.abort(context, error)
+        task = (request.job_uid, group, request.index, attempt)
+        readers = [(stream, logs.LogReader(logs.log_path(self._data_dir, *task, stream))) for stream in streams]
+        for stream, reader in readers:
+            if stream in request.offsets:
+                reader.begin_at(request.offsets[stream])
+            elif request.since_ms:
+                reader.begin_at_time(time.time_ns() // 1_000_000 - request.since_ms)
+            elif request.tail_bytes:
+                reader.begin_at_tail(request.tail_bytes)
+            if request.HasField("tail_lines") and stream not in request.offsets:
+                await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
+        while True:
+            ended = not self._runs(*task)  # checked before reading, so that the last output is not missed
+            for stream, reader in readers:
+                while data := reader.read(LOG_CHUNK_BYTES):
+                    parts = reader.with_times(data) if request.timestamps else [(data, reader.offset, 0)]
+                    for part, end, at_ms in parts:
+                        yield pb.LogChunk(stream=stream, data=part, attempt=attempt, end=end, at_ms=at_ms)
+            if ended or not request.follow:
+                return
+            await asyncio.sleep(FOLLOW_S)
+
+    async def Output(self, request: pb.OutputRequest, context: _Context) -> AsyncIterator[pb.OutputPiece]:
+        async for piece in self._recent.read(request.job_uid, request.position, follow=request.follow):
+            yield pb.OutputPiece(
+                group=piece.group, index=piece.index, stream=piece.stream, data=piece.data, position=piece.end
+            )
+
+    def _stored(self, request: pb.StoredRequest) -> bytes:
+        """Read a result from the shared store. Because of the digest, a symbolic link reveals no other file."""
+        task, store = request.task, self._config.results.store
+        check_id("group", task.group)  # it becomes part of a path
+        directory = shared_store.directory_of(store, request.url)
+        url = shared_store.result_url(store, directory, task.job_uid, task.group, task.index, task.attempt)
+        if not store or url != request.url or request.size_bytes > self._config.result_bytes_max:
+            raise FailedPrecondition("the result does not match results.store or result-bytes-max of this executor")
+        try:
+            data = shared_store.get(url, request.size_bytes)
+        except FileNotFoundError:
+            data = b""
+        except OSError as error:
+            raise Unavailable(str(error)) from None
+        if hashlib.sha256(data).hexdigest() != request.sha256:
+            raise NotFound(f"result of task {task.index} of group {task.group} not found in the shared store")
+        return data
+
+    def _attempt(self, request: pb.LogsRequest) -> int:
+        """Return the requested attempt, or the newest one. Raises NotFound if it neither runs nor has a log here."""
+        task = (request.job_uid, request.group, request.index)
+        if request.attempt:
+            paths = (logs.log_path(self._data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
+            if self._runs(*task, request.attempt) or any(logs.LogReader(path).exists() for path in paths):
+                return request.attempt
+        else:
+            newest = logs.newest_attempt(self._data_dir, *task)
+            running = next((a for a in range(newest, newest + 600) if self._runs(*task, a)), 0)
+            if newest or running:
+                return max(newest, running)
+        raise NotFound(
+            f"log of task {request.index} of group {request.group} of the job with uid {request.job_uid} not found on"
+            " this executor: the task ran on another one, or wrote nothing"
+        )
+
+
+def _streams(stream: str) -> list[str]:
+    if stream and stream not in logs.STREAMS:
+        raise InvalidArgument(f"stream = {stream!r}: must be stdout, stderr, or empty for both")
+    return [stream] if stream else list(logs.STREAMS)

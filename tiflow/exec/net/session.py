@@ -1,0 +1,604 @@
+"""The stream between the executor and the leader: finds the leader, renews the lease, sends reports.
+
+The lease lasts one TTL from the time when the acknowledged heartbeat was *sent*. The leader counts from its receipt,
+so it always waits longer than the executor. No task restarts when the stream breaks, as long as a new one is open
+before the lease expires: the executor then sends the placements that it has.
+
+If the executor cannot reach the leader, another master relays the stream until it can again.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Mapping
+from math import ceil
+from random import Random
+from typing import Any, TypeAlias
+
+import grpc
+import grpc.aio
+import structlog
+from msgspec import Struct
+
+from tiflow import errors
+from tiflow.base.clock import SystemClock, proven_offset_ms
+from tiflow.base.ids import new_uid
+from tiflow.daemon.eventloop import Wakeup
+from tiflow.exec.agent.core import LARGE_BACKLOG, Agent
+from tiflow.exec.net.gate import Gate
+from tiflow.exec.net.pace import Pace
+from tiflow.exec.reports import convert, journal, reporter
+from tiflow.exec.reports.journal import Journal
+from tiflow.exec.run.runner import Runner, now
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.status import is_ours
+from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
+from tiflow.security.tls import Credentials, open_aio_channel
+from tiflow.spec.rules import check_id
+
+FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
+PROBE_S = 5.0  #: how often a relayed session tries to reach the leader directly
+UNREACHABLE_S = 10.0  #: for how long a master counts as unreachable after a failed connection
+GOODBYE_S_MAX = 0.5
+HELD_BEATS = 20  #: number of heartbeats between two messages with all placements
+KEPT_S = 60.0  #: interval of messages that list jobs with files here; the leader replies with the deleted ones
+KEPT_MAX = 50_000  #: jobs in such a message, as in `master.session_input`
+FLUSH_S = 0.005  #: minimum interval between two batches of reports, while an earlier one is in flight
+BUSY_FLUSH_S = 0.02  #: the same while there is a large backlog: each batch costs a commit
+STATUS_S = 0.1  #: minimum interval between reports of members; only the newest of each member is sent
+#: the leader expires an executor after GIVE_UP_TTLS * TTL + GIVE_UP_EXTRA_S; until then its name is taken
+GIVE_UP_TTLS, GIVE_UP_EXTRA_S = 1.1, 0.5
+MESSAGE_BYTES_MAX = 16 << 20
+
+_Stream: TypeAlias = Any  #: grpc.aio.StreamStreamCall[pb.ExecutorMessage, pb.LeaderMessage]; gRPC has no types
+
+log = structlog.get_logger()
+
+_REFUSALS: dict[str, type[errors.TiflowError]] = {
+    error_type.code: error_type
+    for error_type in (
+        errors.InvalidArgument,
+        errors.NotFound,
+        errors.AlreadyExists,
+        errors.FailedPrecondition,
+        errors.ResourceExhausted,
+        errors.PermissionDenied,
+        errors.Unauthenticated,
+        errors.Internal,
+    )
+}
+
+
+class Identity(Struct, frozen=True):
+    """Properties that an executor registers with."""
+
+    uid: str
+    name: str
+    address: str
+    slots: int
+    labels: Mapping[str, str] = {}
+    capacity: Mapping[str, int] = {}
+    version: str = ""
+    location: str = ""  #: see `tiflow.exec.data.location`
+    machine: str = ""  #: see `tiflow.store.holder.machine`
+
+
+class _Redirect(Exception):
+    """This master is not the leader; `str` is the address of the leader, or empty."""
+
+
+class _Disconnect(Exception):
+    """The stream is useless now: the executor must connect again."""
+
+
+class _Unreachable(_Disconnect):
+    """The master does not answer."""
+
+
+async def _connected_or_failed(channel: grpc.aio.Channel) -> None:
+    """Wait until the channel is connected or has failed, for example because the port is closed. A call then fails
+    immediately, with the reason."""
+    state = channel.get_state(try_to_connect=True)
+    while state not in (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE):
+        await channel.wait_for_state_change(state)
+        state = channel.get_state(try_to_connect=True)
+
+
+def _is_same_place(old: pb.Hello, new: Identity) -> bool:
+    """Whether the start of this executor proves that the old one has exited. Older releases have no location."""
+    return old.location == new.location if old.location else old.address == new.address
+
+
+class Session:
+    """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        join: tuple[str, ...],
+        runner: Runner,
+        kept: Journal,
+        rng: Random,
+        credentials: Credentials,
+        gate: Gate,
+        secret_files: tuple[str, ...] = (),
+    ) -> None:
+        self._gate = gate
+        self._secret_files = secret_files
+        self._identity = identity
+        self._journal = kept
+        self._old_journal = journal.read(kept.path)  #: of a previous incarnation whose end was not reported
+        if (author := self._old_journal[0]) is not None and not _is_same_place(author, identity):
+            self._old_journal = None, []  # its author may be alive, and this report would end its lease
+        self._runner = runner
+        self._agent: Agent = runner.agent
+        self._rng = rng
+        self._credentials = credentials
+        self._masters = list(join)
+        self._announced: set[str] = set()  #: masters according to the last welcome
+        self._hold = pb.Hold()  #: of the last grant
+        self._hint = ""  #: address of the leader according to another master; "": unknown
+        self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
+        self._clock_offset_ms = 0
+        self._boot_id = new_uid(self._rng)
+        self._incarnation = 0
+        self._cluster_id = ""
+        self._term = 0  #: highest known term
+        self._pace = Pace()
+        self._logged: dict[str, str] = {}  #: master → last logged reason of a failed connection
+        self._explained: dict[str, tuple[str, str]] = {}  #: master → gRPC's error details, and their explanation
+        self._seq = 0  #: number of the last heartbeat
+        self._sent: dict[int, float] = {}  #: heartbeat → time when it was sent
+        self._wake = Wakeup()
+        self._flushed_at = 0.0
+        self._refused_since: float | None = None
+        self._received_at = 0.0
+        self._closing = False
+        self.is_open = False  #: whether a leader has welcomed the current stream
+        self._sent_unhealthy = ""
+        runner.on_change, runner.members.on_report = self._on_change, self._wake.set
+        runner.step_calls.on_call = self._wake.set
+
+    async def run(self) -> None:
+        """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
+        turn = 0
+        failures = 0
+        while not self._closing:
+            if self._agent.lapsed:
+                await self._start_incarnation()
+            masters = list(dict.fromkeys([*self._masters, *self._hold.masters]))
+            address = self._hint or masters[turn % len(masters)]
+            turn += 0 if self._hint else 1
+            self._hint = ""
+            try:
+                await self._connect(address)
+                failures = 0
+            except _Redirect as leader:
+                self._unreachable.pop(address, None)
+                self._hint = str(leader)
+                failures += 1
+                if self._hint and failures == 1:
+                    continue  # without a delay
+            except _Disconnect as disconnect:
+                failures += 1
+                self._log_failure(address, str(disconnect), failures)
+                if isinstance(disconnect, _Unreachable):
+                    self._unreachable[address] = now()
+                    turn += masters[turn % len(masters)] == address  # try another one first
+            if not self._closing:
+                left_s = self._lease_left_s()
+                await asyncio.sleep(self._pace.backoff_s(self._rng, failures, left_s, knows_leader=bool(self._hint)))
+
+    def _log_failure(self, address: str, reason: str, failures: int) -> None:
+        """Log a failed connection; after FAILURES_USUAL, which an election can cause, as a warning."""
+        is_new = failures >= FAILURES_USUAL and self._logged.get(address) != reason
+        if is_new:
+            self._logged[address] = reason
+        (log.warning if is_new else log.debug)("executor_session_failed", address=address, reason=reason)
+
+    async def close(self) -> None:
+        """Send a goodbye and end `run`. The caller must call `drained` before, or unsent reports are lost."""
+        self._closing = True
+        self._wake.set()
+
+    async def drained(self, timeout_s: float) -> bool:
+        """Wait until all reports are committed. Return False if that takes longer than `timeout_s`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self.has_reports:  # noqa: ASYNC110  once, at the end
+                    await asyncio.sleep(0.005)
+        return not self.has_reports
+
+    @property
+    def has_reports(self) -> bool:
+        """Whether reports may be uncommitted. When the lease expires, they move from the outbox to the journal."""
+        hello, batches = self._old_journal
+        return bool(self._agent.outbox or self._agent.lapsed or (hello is not None and batches))
+
+    def _lease_left_s(self) -> float:
+        return max(0.0, self._agent.lease_until - now())
+
+    async def _start_incarnation(self) -> None:
+        """Start a new incarnation after the lease has expired and everything is killed.
+
+        The new boot id tells the leader that the tasks of the old incarnation are lost."""
+        await self._runner.all_killed()
+        log.warning("lease_lost", incarnation=self._incarnation)
+        self._agent.begin_incarnation()
+        self._hold.revision = 0  # its long lease has ended, too
+        self._old_journal = journal.read(self._journal.path)  # tasks that ended in time may still count
+        self._incarnation = 0
+        self._boot_id = new_uid(self._rng)
+
+    # ---- one stream
+
+    def _open(self, address: str) -> grpc.aio.Channel:
+        options = [
+            ("grpc.use_local_subchannel_pool", 1),  # avoids gRPC's backoff after earlier failures; ours is shorter
+            ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+            ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+        ]
+        try:
+            return open_aio_channel(address, self._credentials, options)
+        except errors.InvalidArgument as error:
+            raise _Disconnect(str(error)) from None
+
+    async def _connect(self, address: str) -> None:
+        async with self._open(address) as channel:
+            try:
+                async with asyncio.timeout(self._pace.connect_s_max):
+                    await _connected_or_failed(channel)
+                stream = SessionsStub(channel).Session()
+                try:
+                    await self._run_stream(address, stream)
+                except grpc.aio.AioRpcError as error:
+                    if error.code() is grpc.StatusCode.INTERNAL:  # a write has failed; a read has the reason
+                        async with asyncio.timeout(self._pace.connect_s_max):
+                            await stream.read()
+                    raise
+                finally:
+                    stream.cancel()
+            except TimeoutError:
+                self._pace.take_timeout()
+                raise _Unreachable("no connection") from None
+            except grpc.aio.AioRpcError as error:
+                if is_ours(error):  # for example the certificate has expired, and the next stream has a new one
+                    raise _Disconnect(error.details()) from None
+                raise _Unreachable(await self._explain(address, error.code().name, error.details() or "")) from None
+            except asyncio.InvalidStateError:  # what grpc.aio raises for a write to a call that has ended
+                raise _Unreachable("the stream has ended") from None
+
+    async def _explain(self, address: str, code: str, details: str) -> str:
+        """Return why the connection failed. The same error details are examined only once."""
+        if self._credentials is None:
+            return f"{code}: {details}"
+        if self._explained.get(address, ("", ""))[0] != details:
+            self._explained[address] = details, await asyncio.to_thread(self._credentials.explain, address, details)
+        return self._explained[address][1] or f"{code}: {details}"
+
+    async def _send_old_journal(
+        self, address: str, stream: _Stream, hello: pb.Hello, batches: list[pb.Events]
+    ) -> None:
+        """Send the journal of a previous incarnation, before registering a new one ends its unreported tasks."""
+        hello.unreachable[:] = self._hello().unreachable
+        for message in reporter.final_report(hello, batches):
+            await stream.write(message)
+        async with asyncio.timeout(self._pace.welcome_s_max):
+            while (answer := await stream.read()) is not grpc.aio.EOF:
+                match answer.WhichOneof("body"):
+                    case "events_ack":
+                        continue
+                    case "redirect":
+                        raise _Redirect(answer.redirect.leader)
+                    case "expired" | "refused":
+                        events = sum(len(batch.events) for batch in batches)
+                        log.info("executor_journal_reported", events=events, refused=answer.refused.reason)
+                        self._old_journal = None, []
+                        raise _Redirect(address)  # connect again, to register the new incarnation
+        raise _Disconnect("no reply to the journal")
+
+    async def _run_stream(self, address: str, stream: _Stream) -> None:
+        hello, batches = self._old_journal
+        if hello is not None and batches:
+            await self._send_old_journal(address, stream, hello, batches)
+        self._sent.clear()
+        await stream.write(pb.ExecutorMessage(hello=self._hello()))
+        async with asyncio.timeout(self._pace.welcome_s_max):
+            welcome = await self._read_welcome(stream)
+        self._welcome(address, welcome)
+        self.is_open = True
+        receiving = asyncio.create_task(self._receive(stream))
+        tasks = [receiving, asyncio.create_task(self._send(stream)), asyncio.create_task(self._watch_leader())]
+        if welcome.relayed_from:
+            log.warning("session_relayed", by=address, unreachable_leader=welcome.relayed_from)
+            tasks.append(asyncio.create_task(self._leave_relay(welcome.relayed_from)))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+            # after a goodbye the leader closes the stream
+            await asyncio.wait([receiving], timeout=GOODBYE_S_MAX)
+        finally:
+            self.is_open = False
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            log.info("session_closed", address=address)
+
+    def _hello(self) -> pb.Hello:
+        identity = self._identity
+        return pb.Hello(
+            uid=identity.uid,
+            boot_id=self._boot_id,
+            incarnation=self._incarnation,
+            name=identity.name,
+            address=identity.address,
+            slots=identity.slots,
+            labels=dict(identity.labels),
+            capacity=dict(identity.capacity),
+            version=identity.version,
+            held=self._agent.held(),
+            cluster_id=self._cluster_id,
+            draining=self._agent.draining,
+            location=identity.location,
+            machine=identity.machine,
+            reads_more=True,
+            key=self._gate.key,
+            unreachable=[address for address, at in self._unreachable.items() if now() - at < UNREACHABLE_S],
+        )
+
+    def _last_hello(self) -> pb.Hello:
+        """Return the message that ends the incarnation if this process dies."""
+        hello = self._hello()
+        hello.ClearField("held")
+        hello.ClearField("key")  # this message is written to the disk
+        hello.gone = True
+        return hello
+
+    async def _read_welcome(self, stream: _Stream) -> pb.Welcome:
+        message = await stream.read()
+        if message is grpc.aio.EOF:
+            raise _Disconnect("no welcome")
+        answer: pb.LeaderMessage = message
+        if answer.WhichOneof("body") == "welcome":
+            return answer.welcome
+        self._handle(answer)
+        raise _Disconnect("no welcome")
+
+    def _welcome(self, address: str, welcome: pb.Welcome) -> None:
+        if self._cluster_id and self._cluster_id == welcome.replaces:
+            self._term = 0  # the new cluster replaces a lost one and has its own terms
+        self._check_term(welcome.term)
+        if self._cluster_id not in ("", welcome.cluster_id, welcome.replaces):
+            raise errors.FailedPrecondition(
+                f"{address} belongs to cluster {welcome.cluster_id}, but this executor to {self._cluster_id};"
+                " join must list masters of one cluster only"
+            )
+        self._runner.join_cluster(welcome)
+        is_new = not self._incarnation
+        if is_new:
+            log.info("executor_registered", address=address, incarnation=welcome.incarnation)
+        self._refused_since = None
+        self._logged.clear()
+        if not welcome.relayed_from:
+            self._unreachable.clear()
+        self._cluster_id = welcome.cluster_id
+        self._incarnation = welcome.incarnation
+        self._pace = Pace.of(welcome)
+        self._gate.take_access(welcome.access)
+        # after a move of the cluster, attempts to reach its former masters would use up the lease in each election
+        former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
+        self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
+        self._received_at = now()
+        self._runner.cluster = {
+            "TIFLOW_CLUSTER_ID": welcome.cluster_id,
+            "TIFLOW_MASTER_ADDRS": ",".join(welcome.masters or self._masters),
+        }
+        self._runner.members.masters.follow(address, self._masters)
+        self._runner.members.resend_all()
+        self._runner.step_calls.resend_all()
+        if is_new:
+            self._journal.begin(self._last_hello())
+        self._runner.set_final_report(
+            reporter.encode_report(
+                [address, *self._masters], self._last_hello(), self._journal.path, self._credentials
+            )
+        )
+        log.info("session_opened", address=address, term=welcome.term, incarnation=welcome.incarnation)
+        self._runner.do(self._agent.forget(list(welcome.unknown), now()))
+
+    # ---- messages to the leader
+
+    def _on_change(self) -> None:
+        agent = self._agent
+        if agent.outbox.sendable or agent.draining or agent.lapsed or agent.unhealthy != self._sent_unhealthy:
+            self._wake.set()
+
+    async def _send(self, stream: _Stream) -> None:
+        """Send heartbeats and reports, first the unacknowledged batches of the previous stream."""
+        for batch in list(self._agent.outbox.in_flight.values()):
+            await stream.write(pb.ExecutorMessage(events=convert.events(batch)))
+        kept_at = status_at = now()
+        held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
+        last_beat_at = float("-inf")
+        sent_draining = False
+        members, steps, asked_at = self._runner.members, self._runner.step_calls, float("-inf")
+        while True:
+            if self._agent.draining and not sent_draining:
+                sent_draining = True
+                await stream.write(pb.ExecutorMessage(draining=pb.Draining()))
+            if now() >= held_at:
+                held_at = now() + HELD_BEATS * self._pace.interval_s
+                await stream.write(pb.ExecutorMessage(held=pb.Held(placements=self._agent.held())))
+            if now() >= last_beat_at + self._pace.interval_s or self._sent_unhealthy != self._agent.unhealthy:
+                last_beat_at = now()
+                self._sent_unhealthy = self._agent.unhealthy
+                await self._send_heartbeat(stream)
+            if now() >= kept_at:
+                kept_at = now() + KEPT_S
+                kept = await asyncio.to_thread(self._runner.kept_jobs)
+                if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
+                    kept = Random().sample(kept, KEPT_MAX)
+                await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
+            if steps.has_unsent and now() >= asked_at + steps.gather_s:
+                asked_at = now()
+                for calls in steps.take_messages():
+                    await stream.write(pb.ExecutorMessage(step_calls=calls))
+            outbox = self._agent.outbox
+            # also before the end of a member is reported: the leader ignores later reports
+            if members.has_unsent and (now() >= status_at or outbox.sendable):
+                status_at = now() + STATUS_S
+                for report in members.take_reports():
+                    await stream.write(pb.ExecutorMessage(report=report))
+            beat_at = last_beat_at + self._pace.interval_s
+            wait_s = min(beat_at, status_at if members.has_unsent else beat_at) - now()
+            if steps.has_unsent:
+                wait_s = min(wait_s, asked_at + steps.gather_s - now())
+            if outbox.sendable and not self._agent.lapsed:
+                flush_at = self._flushed_at + FLUSH_S if outbox.in_flight else 0.0
+                if self._agent.waiting_tasks >= LARGE_BACKLOG * self._agent.slots:
+                    flush_at = self._flushed_at + BUSY_FLUSH_S
+                if now() >= flush_at:
+                    self._flushed_at = now()
+                    await stream.write(pb.ExecutorMessage(events=convert.events(outbox.take())))
+                    continue
+                wait_s = min(wait_s, flush_at - now())
+            if self._closing:
+                await stream.write(pb.ExecutorMessage(goodbye=pb.Goodbye()))
+                await stream.done_writing()
+                return
+            if self._agent.lapsed:
+                raise _Disconnect("the lease is lost")
+            await self._wake.wait(max(0.0, wait_s))
+
+    async def _send_heartbeat(self, stream: _Stream) -> None:
+        self._seq += 1
+        self._sent[self._seq] = now()  # before sending: the lease must expire here before it expires at the leader
+        beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
+        beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
+        beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
+        if preparing := self._runner.preparing():
+            beat.preparing.update(preparing)
+        await stream.write(pb.ExecutorMessage(heartbeat=beat))
+
+    async def _watch_leader(self) -> None:
+        """Disconnect from an unresponsive leader early enough to find another one before the lease expires."""
+        while now() - self._received_at <= self._pace.silence_s_max:  # noqa: ASYNC110  there is no event to wait for
+            await asyncio.sleep(self._pace.keepalive_s)
+        self._hint = ""
+        raise _Unreachable("the leader does not respond")
+
+    async def _leave_relay(self, leader: str) -> None:
+        """End a relayed stream as soon as the leader can be reached."""
+        while True:
+            await asyncio.sleep(PROBE_S)
+            self._unreachable[leader] = now()
+            async with self._open(leader) as channel:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._pace.connect_s_max):
+                        await _connected_or_failed(channel)
+                if channel.get_state() is grpc.ChannelConnectivity.READY:
+                    raise _Redirect(leader)
+
+    # ---- messages of the leader
+
+    async def _receive(self, stream: _Stream) -> None:
+        while True:
+            message = await stream.read()
+            if message is grpc.aio.EOF:
+                if self._closing:
+                    return
+                raise _Disconnect("the leader closed the stream")
+            self._received_at = now()
+            self._handle(message)
+            for following in message.more:
+                self._handle(following)
+
+    def _handle(self, message: pb.LeaderMessage) -> None:
+        match message.WhichOneof("body"):
+            case "lease_grant":
+                self._check_term(message.lease_grant.term)
+                sent = self._sent.get(message.lease_grant.seq)
+                if sent is not None:
+                    self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
+                    self._hold.CopyFrom(message.lease_grant.hold)
+                    self._runner.do(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
+                    self._wake.set()  # the interval may have become shorter
+                    self._compare_clock(message.lease_grant.wall_ms, sent)
+                    self._gate.take_time(message.lease_grant.wall_ms)
+            case "access":
+                self._gate.take_access(message.access)
+            case "assignments":
+                self._check_term(message.assignments.term)
+                self._assign(message.assignments.assignments)
+            case "revoke":
+                self._check_term(message.revoke.term)
+                why = message.revoke.reason or "canceled"
+                self._runner.do(self._agent.revoke(list(message.revoke.placements), now(), why))
+                for tasks in message.revoke.tasks:
+                    indexes = [i for part in tasks.ranges for i in range(part.start, part.stop)]
+                    self._runner.do(self._agent.revoke_tasks(tasks.placement, indexes, now(), why))
+            case "blocked":
+                self._check_term(message.blocked.term)
+                blocked = [(task.placement, task.index) for task in message.blocked.tasks]
+                self._runner.do(self._agent.block(blocked, now()))
+            case "step_answer":
+                self._runner.step_calls.answer(message.step_answer)
+            case "events_ack":
+                self._agent.acknowledge(message.events_ack.seq)
+                self._journal.trim(self._agent.outbox)
+                self._on_change()
+            case "members":
+                self._check_term(message.members.term)
+                self._runner.members.take_rows(message.members)
+            case "deleted":
+                with contextlib.suppress(errors.InvalidArgument):  # no such group can exist here
+                    for group in message.deleted.groups:
+                        check_id("group", group)
+                    self._runner.remove_jobs(list(message.deleted.job_uids), list(message.deleted.groups))
+            case "ended":
+                self._runner.end_jobs(list(message.ended.job_uids))
+            case "expired":
+                self._runner.do(self._agent.expire())
+                raise _Disconnect("the leader ended this incarnation")
+            case "redirect":
+                raise _Redirect(message.redirect.leader)
+            case "refused":
+                self._refused(message.refused)
+            case "welcome" | None:
+                raise _Disconnect("unexpected message")
+
+    def _compare_clock(self, leader_ms: int, sent: float) -> None:
+        """`leader_ms` is the leader's clock at some time since `sent`; 0: an older release does not send it."""
+        ahead_ms = SystemClock().now_ms() - leader_ms if leader_ms else 0
+        self._clock_offset_ms = proven_offset_ms(ahead_ms - (now() - sent) * 1_000, ahead_ms)
+
+    def _assign(self, messages: Iterable[pb.Assignment]) -> None:
+        assignments = []
+        for message in messages:
+            try:
+                assignments.append(convert.assignment(message, self._secret_files))
+            except errors.InvalidArgument as error:
+                log.error("assignment_rejected", job=message.job_id, reason=str(error))
+                text = f"the executor cannot accept this assignment: {error}"
+                self._agent.refuse(message.placement, message.start, message.stop, text)
+        self._runner.assign(assignments)
+
+    def _check_term(self, term: int) -> None:
+        """Disconnect from a stale leader: a newer one may have made other decisions."""
+        if term < self._term:
+            raise _Disconnect(f"stale term {term}: the current term is {self._term}")
+        self._term = term
+
+    def _refused(self, refused: pb.Refused) -> None:
+        error_type = _REFUSALS.get(refused.code)
+        # temporary, for example UNAVAILABLE; during a hold, a new master may have been started before its restore
+        if error_type is None or self._hold.revision:
+            self._refused_since = None
+            raise _Disconnect(f"{refused.code}: {refused.reason}")
+        if error_type is errors.AlreadyExists:
+            if self._refused_since is None:
+                self._refused_since = now()
+                log.warning("executor_name_taken", name=self._identity.name, reason=refused.reason)
+            if now() - self._refused_since < self._pace.ttl_s * GIVE_UP_TTLS + GIVE_UP_EXTRA_S:
+                raise _Disconnect(refused.reason)
+        raise error_type(refused.reason)

@@ -1,0 +1,176 @@
+"""The executor's store of blobs, and the step of `preparing` that fetches the attachments of tasks."""
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, BinaryIO
+
+import grpc
+from msgspec import Raw
+from msgspec.structs import replace
+
+from tiflow.base import terminal
+from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.data import layout, outputs
+from tiflow.exec.prepare.pipeline import doing
+from tiflow.exec.worker.pages import Pages
+from tiflow.rpc import api
+from tiflow.rpc.masters import Masters
+from tiflow.rpc.to_peers import Channels
+from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
+from tiflow.spec.failures import CannotRun
+from tiflow.spec.items import check_values
+from tiflow.spec.model import Command
+from tiflow.store.files import BlobFiles
+from tiflow.store.holder import Holder
+from tiflow.store.local import Store
+
+#: time without progress after which tasks fail: the holders of their data may be restarting
+WAIT_S_MAX = 60.0
+PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 1.0
+ITEMS_BYTES_MAX = 64 << 20  #: of the commands of one assignment
+
+
+class Blobs:
+    """`assignments` returns those that have unfinished tasks. `holder.run` must be active."""
+
+    def __init__(
+        self,
+        uid: str,
+        name: str,
+        data_dir: str,
+        reserve_bytes: int,
+        masters: Masters,
+        channels: Channels,
+        assignments: Callable[[], Iterable[Assignment]],
+    ) -> None:
+        self._data_dir, self._masters, self._assignments = data_dir, masters, assignments
+        self.store = Store(f"executor {name}", BlobFiles(f"{layout.public_dir(data_dir)}/blobs", reserve_bytes))
+        self.holder = Holder(
+            uid, self.store, channels, masters.call, lambda: masters.addresses, self._in_use, self._open_result
+        )
+        self._fetching: dict[Key, asyncio.Event] = {}  #: set when the fetch has ended, in whatever way
+        self._given_up: dict[Key, float] = {}  #: when; further tasks do not wait for these blobs
+
+    def handler(self) -> Any:
+        """Return the gRPC service of the store."""
+        methods: dict[type[api.Request[Any]], Any] = {
+            api.ExpectBlobs: self.holder.expect_blobs,
+            api.WriteBlobs: self.holder.write_blobs,
+            api.ReadBlobs: self.holder.read_blobs,
+            api.CopyBlobs: self.holder.copy_blobs,
+        }
+
+        async def serve(request: api.Request[Any], context: Any) -> Any:
+            return api.encode(await methods[type(request)](request))
+
+        handlers = {
+            kind.__name__: grpc.unary_unary_rpc_method_handler(serve, partial(api.decode_request, kind))
+            for kind in methods
+        }
+        return grpc.method_handlers_generic_handler(api.STORE_SERVICE, handlers)
+
+    def _in_use(self) -> set[Key]:
+        return {Key(task.project, one.blob) for task in self._assignments() for one in task.spec.attachments}
+
+    def _open_result(self, result: ResultFile) -> BinaryIO:
+        path = layout.result_path(self._data_dir, result.job_uid, result.group, result.index, result.attempt)
+        return outputs.open_kept(*os.path.split(path))
+
+    async def prepare(self, assignment: Assignment) -> Assignment:
+        """See `preparing.Step`."""
+        if not (attachments := assignment.spec.attachments):
+            return assignment
+        keys = [Key(assignment.project, one.blob) for one in attachments]
+        try:
+            with doing(f"fetches {terminal.size(sum(key.blob.size_bytes for key in keys))}"):
+                await self.fetch(keys)
+        except NoSpace as error:
+            raise NoSpace(f"the data of this task cannot be fetched: {error}; free disk space there") from None
+        assignment = replace(assignment, blob_dir=self.store.directory(assignment.project))
+        if assignment.spec.has_pages and type(assignment.spec.work) is Command:
+            return replace(assignment, items=await asyncio.to_thread(_items_of_commands, assignment))
+        return assignment
+
+    async def fetch(self, keys: Sequence[Key]) -> None:
+        """Get blobs of one project into the store. Each is fetched once, however many callers want it. Raises
+        TiflowError."""
+        while missing := await self.store.missing(keys):
+            if not (own := [key for key in missing if key not in self._fetching][:BLOBS_PER_REQUEST]):
+                await self._fetching[missing[0]].wait()
+                continue
+            ended = asyncio.Event()
+            self._fetching |= dict.fromkeys(own, ended)
+            try:
+                await self._fetch_in_time(own)
+            finally:
+                for key in own:
+                    del self._fetching[key]
+                ended.set()
+
+    async def _fetch_in_time(self, keys: list[Key]) -> None:
+        pause_s, progress_s, size_bytes = PAUSE_S_MIN, time.monotonic(), 0
+        self._given_up = {key: at_s for key, at_s in self._given_up.items() if progress_s - at_s < WAIT_S_MAX}
+        while True:
+            try:
+                is_busy, reason = await self._fetch_once(keys), ""
+            except NoSpace:
+                raise
+            except TiflowError as error:
+                is_busy, reason = False, str(error)
+            if not (keys := [key for key in keys if key not in self.store.blobs]):
+                return
+            before, size_bytes = size_bytes, sum(key.blob.size_bytes - self.store.offset(key) for key in keys)
+            if is_busy or size_bytes < before:
+                progress_s = time.monotonic()
+            elif time.monotonic() - progress_s > WAIT_S_MAX or (keys[0] in self._given_up and not reason):
+                self._given_up |= dict.fromkeys(keys, time.monotonic())
+                blob = keys[0].blob
+                what = f"the data of this task ({terminal.size(blob.size_bytes)}, SHA-256 {blob.sha256:.12})"
+                raise Unavailable(
+                    f"{what} cannot be fetched: {reason}"
+                    if reason
+                    else f"{what} is on no executor or master that is running; start those that had it and retry the "
+                    "job, or submit it again"
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+    async def _fetch_once(self, keys: list[Key]) -> bool:
+        """Try each source once. Return whether some are busy. Raises the error of the last source that failed."""
+        project, blobs = keys[0].project, tuple(key.blob for key in keys)
+        sources = await self._masters.call(api.FindBlobs(project, blobs, self.holder.id))
+        failure = None
+        for choice in range(max(map(len, sources.holders), default=0)):
+            by_source: dict[int, list[Key]] = {}
+            for key, holders in zip(keys, sources.holders, strict=True):
+                if choice < len(holders) and key not in self.store.blobs:
+                    by_source.setdefault(holders[choice], []).append(key)
+            for source, wanted in by_source.items():
+                if missing := await self.holder.expect(project, [key.blob for key in wanted]):
+                    try:
+                        await self.holder.fetch(missing, sources.routes[source])
+                    except TiflowError as error:
+                        failure = error
+        if failure is not None:
+            raise failure
+        return sources.is_busy
+
+
+def _items_of_commands(assignment: Assignment) -> tuple[Raw, ...]:
+    """The agent decodes these in its event loop, so they get the checks that masters apply to items in the log."""
+    pages, items, size_bytes = Pages(), [], 0
+    for index in range(assignment.start, assignment.stop):
+        item = pages.item(assignment.spec, assignment.blob_dir, index)
+        assert item is not None
+        if (size_bytes := size_bytes + len(item)) > ITEMS_BYTES_MAX:
+            raise CannotRun("the items of these commands are too large; pass files with `inputs` instead")
+        try:
+            check_values(item, f"items[{index}]")
+        except InvalidArgument as error:
+            raise CannotRun(str(error)) from None
+        items.append(item.copy())
+    return tuple(items)

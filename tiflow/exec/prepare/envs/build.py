@@ -1,0 +1,206 @@
+"""Builds an environment with uv. Each program runs in a box, like a command: packages can run code when they are
+built, and when Python starts."""
+
+import asyncio
+import errno
+import os
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import MsgspecError, msgpack
+
+from tiflow.errors import NoSpace
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import Box
+from tiflow.exec.linux import task_user
+from tiflow.exec.prepare.envs import backend, python_version
+from tiflow.exec.prepare.envs.index import Index, Opened
+from tiflow.exec.prepare.envs.index_proxy import Relay
+from tiflow.spec.failures import CannotRun
+from tiflow.spec.model import Packages
+from tiflow.spec.packages import (
+    BACKEND,
+    CONSTRAINTS,
+    FILES_BYTES_MAX,
+    FILES_MAX,
+    INDEX,
+    LOCK,
+    PROJECT,
+    PYTHONS,
+    REQUIREMENTS,
+    SETTINGS,
+    TREE,
+    describe,
+)
+
+COMPILERS_MAX = 8
+OUTPUT_BYTES = 8 << 10  #: kept at each end of the output of a program
+LINE_CHARS_MAX = 300
+READ_EVERY_S = 0.02  #: a program that floods its output waits, and does not keep the agent busy
+_EXCLUDED = "excluded.txt"
+_TEMPORARY = re.compile("error sending request|Request failed after|timed out|HTTP status server error|429 Too Many")
+_UNKNOWN = re.compile("Ignoring unknown setting (`[^`]*`)")  #: older versions of uv fail instead
+_FULL = re.compile("No space left on device|Disk quota exceeded")
+_DEFAULT_INDEX = re.compile(rb"^[ \t]{0,80}(?:-i|--index-url)[ =]*(\S{1,2000})", re.MULTILINE)
+
+
+class Build:
+    """One build in a box. `variables`: those of tasks."""
+
+    def __init__(self, guardian: GuardianClient, box: Box, index: Index, variables: Mapping[str, str]) -> None:
+        self._guardian, self._box, self._index = guardian, box, index
+        self.directory = f"{box.path}/env"
+        self._variables = {name: one for name, one in variables.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+        self._variables |= box.variables | {"UV_CACHE_DIR": f"{box.path}/cache", "UV_PYTHON_DOWNLOADS": "never"}
+        self._variables["UV_NO_WRAP"] = "1"  # `_reason` chooses whole lines
+        self._name = ""
+        self._relays: Mapping[str, Relay] = {}
+
+    async def run(self, packages: Packages, blob: str) -> None:
+        """Build `self.directory`. `blob`: path of the files of `packages`. Raises CannotRun, NoSpace, OSError."""
+        self._name = f"env = {describe(packages)}"
+        files = {REQUIREMENTS: "\n".join(packages.requirements).encode()}
+        if packages.file:
+            files = await asyncio.to_thread(_read_files, blob)
+            wanted = files.get(PYTHONS, b"")[:LINE_CHARS_MAX].decode(errors="replace")
+            await asyncio.to_thread(python_version.check, self._name, wanted)
+        python = f"{self.directory}/bin/python"
+        with self._index.opened(_default_index(files)) as opened:
+            self._relays = opened.relays
+            await asyncio.to_thread(self._write_files, files)
+            options = "--config-file", SETTINGS, "--no-project", "--relocatable", "--python", sys.executable
+            if unknown := _UNKNOWN.search(await self._uv("venv", *options, self.directory)):
+                raise CannotRun(f"{self._name}: the uv of this executor does not know the setting {unknown[1]}")
+            await self._install(files, python, opened)
+        # Tasks cannot write bytecode, so each worker process would compile what it imports. Errors do not matter
+        compilers = str(min(len(os.sched_getaffinity(0)), COMPILERS_MAX))
+        skipped = "site-packages/.*/tests/"  # half of pandas
+        await self._run(python, "-IS", "-m", "compileall", "-qq", "-j", compilers, "-x", skipped, "../env/lib")
+
+    async def _install(self, files: dict[str, bytes], python: str, opened: Opened) -> None:
+        top = self._box.work_dir
+        options = ["--quiet", "--python", python, "--config-file", f"{top}/{SETTINGS}"]
+        if lock := next((name for name in files if name.endswith(f"/{LOCK}")), None):
+            options += ["--directory", os.path.dirname(lock)]
+            await self._uv("export", *options, "--frozen", "--no-default-groups", "-o", f"{top}/{REQUIREMENTS}")
+            options += ["--no-deps", *([] if self._index.is_offline else _registries(files[lock], self._index.hosts))]
+        if CONSTRAINTS in files:
+            options += ["-c", CONSTRAINTS]
+        if self._index.is_offline:
+            options += ["--no-index"]
+        options += ["-r", f"{top}/{REQUIREMENTS}", "--excludes", f"{top}/{_EXCLUDED}", "--link-mode", "copy"]
+        await self._uv("pip", "install", *options, secrets=opened.variables)
+
+    def _write_files(self, files: dict[str, bytes]) -> None:
+        """Nothing has run in the box yet, so it has no links."""
+        code = Path(backend.__file__).read_bytes()
+        backends = {f"{os.path.dirname(name)}/{BACKEND}.py": code for name in files if name.endswith(f"/{PROJECT}")}
+        excluded = {_EXCLUDED: b"tiflow\ntiflow-client"}  # tasks get the tiflow of their executor
+        try:
+            with task_user.file_access(self._box.uid):
+                for name, data in ({SETTINGS: b""} | files | backends | excluded).items():
+                    (path := Path(self._box.work_dir, name)).parent.mkdir(parents=True, exist_ok=True)
+                    path.write_bytes(self._relayed(data) if name.endswith((".toml", ".txt")) else data)
+        except OSError as error:
+            raise failure(f"{self._name} cannot be built", error) from None
+
+    def _relayed(self, text: bytes) -> bytes:
+        """Let a job name an index whose password the executor has."""
+        for url, relay in self._relays.items():
+            whole = re.escape(url.encode()) + rb"(?![\w.~%:-])"  # not the beginning of another URL
+            text = re.sub(whole, relay.url.rstrip("/").encode(), text, count=FILES_MAX)
+        return text
+
+    async def _uv(self, *arguments: str, secrets: Mapping[str, str] | None = None) -> str:
+        """Return the output."""
+        from uv import find_uv_bin
+
+        argv = (find_uv_bin(), "--color=never", *arguments)
+        exit_code, output = await self._run(*argv, secrets=secrets)
+        if exit_code == 0:
+            return output
+        reason = _reason(re.sub(r"(?<=://)[^\s/]*@", "", output)) or f"it ended with code {exit_code}"
+        for relay in self._relays.values():
+            reason = reason.replace(f"http://{relay.address}", relay.origin)
+        reason = re.sub(rf"(file://)?{re.escape(self._box.work_dir)}/({TREE})?", ".", reason)
+        is_temporary = exit_code < 0 or _TEMPORARY.search(output)
+        kind = NoSpace if _FULL.search(output) else OSError if is_temporary else CannotRun
+        raise kind(f"{self._name} cannot be built: uv: {reason}")
+
+    async def _run(self, *argv: str, secrets: Mapping[str, str] | None = None) -> tuple[int, str]:
+        """Return the exit code of a program, and the beginning and the end of its output."""
+        await self._guardian.wait_for_lease()
+        output = bytearray()
+        read_end, write_end = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(read_end, False)
+
+        def read() -> None:
+            with suppress(BlockingIOError):
+                output.extend(os.read(read_end, 1 << 20))
+                del output[OUTPUT_BYTES:-OUTPUT_BYTES]
+
+        async def keep_reading() -> None:
+            while True:
+                await asyncio.sleep(READ_EVERY_S)
+                read()
+
+        reading = asyncio.create_task(keep_reading())
+        try:
+            exit_code = await self._guardian.run_program(self._box, argv, self._variables, secrets or {}, write_end)
+            read()
+        finally:
+            reading.cancel()
+            os.close(read_end)
+            os.close(write_end)
+        await self._guardian.wait_for_lease()  # if its end has killed the program, the tasks are lost, not failed
+        return exit_code, output.decode(errors="replace")
+
+
+def failure(what: str, error: OSError) -> Exception:
+    """Return the exception for an error of the file system."""
+    return (NoSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else OSError)(f"{what}: {error.strerror}")
+
+
+def _read_files(blob: str) -> dict[str, bytes]:
+    with open(blob, "rb") as file:
+        data = file.read(FILES_BYTES_MAX)
+    try:
+        files = msgpack.decode(data, type=dict[str, bytes])
+    except (MsgspecError, ValueError) as error:
+        raise CannotRun(f"env: its files cannot be read: {error}") from None
+    if len(files) > 2 * FILES_MAX or not all(map(_is_name, files)):
+        raise CannotRun("env: its files cannot be read: there are too many, or a name is not valid")
+    return files
+
+
+def _is_name(name: str) -> bool:
+    is_local = name.startswith(f"{TREE}/") and len(name) < 1_000 and os.path.normpath(name) == name
+    return (is_local and "\0" not in name) or name in (REQUIREMENTS, CONSTRAINTS, SETTINGS, INDEX, PYTHONS)
+
+
+def _default_index(files: dict[str, bytes]) -> str:
+    found = _DEFAULT_INDEX.search(files.get(REQUIREMENTS, b"")) or _DEFAULT_INDEX.search(files.get(CONSTRAINTS, b""))
+    return (found[1] if found else files.get(INDEX, b"")).decode(errors="replace")
+
+
+def _registries(lock: bytes, known: set[str]) -> list[str]:
+    """Return options for the indexes of a lock file, but for PyPI and `known` hosts. Hashes decide between them."""
+    urls = set(re.findall(r'\nsource = \{ registry = "(https?://[^"]{1,500})"', lock.decode(errors="replace")))
+    urls = {url for url in urls if url.split("/")[2] not in (*known, "pypi.org")}
+    return [*(f"--index={url}" for url in sorted(urls)), "--index-strategy=unsafe-first-match"] if urls else []
+
+
+def _reason(output: str) -> str:
+    """Return the message of uv in one line. Of the output of a failed build, only the errors and the end are
+    kept, or the beginning if no line names an error."""
+    own, *built = re.split(r"\[std(?:out|err)\]", output.removeprefix("error: "))
+    printed, *hints = re.split(r"\n *hint: ", "".join(built))
+    lines = [line.strip() for line in printed.splitlines() if line.strip()]
+    hints = [" ".join(hint.split()) for hint in hints if "usually indicate" not in hint]  # uv says that of all builds
+    errors = [line for line in lines if re.search(r"(?i)error:", line)]
+    kept = (*errors[:1], *errors[-1:]) if errors else (" ".join(lines[: min(2, len(lines) - 1)]),)
+    chosen = dict.fromkeys(line[:LINE_CHARS_MAX] for line in (*kept, *lines[-1:], *hints[:1]) if line)
+    return " … ".join([" ".join(own.split()).replace(" cause: ", ": "), *chosen])

@@ -1,0 +1,262 @@
+"""The environments of an executor. Each is built once for a project and a list of packages.
+
+    public/envs/<key>.<size>.<random>/   complete; its time of modification is that of its last use
+    public/envs/<random>/                being moved or removed
+
+Tasks cannot list the directory, and know only the name of their own environment.
+"""
+
+import asyncio
+import hashlib
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import NamedTuple, TypeVar
+
+import structlog
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.base.files import sync_directory
+from tiflow.base.values import show_bytes
+from tiflow.config.executor import ExecutorConfig
+from tiflow.errors import InvalidArgument, NoSpace
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.boxes import attempt_limits
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import REMOVER, Box, Boxes
+from tiflow.exec.data import disk, layout
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.prepare.envs import trees
+from tiflow.exec.prepare.envs.build import Build, failure
+from tiflow.exec.prepare.envs.index import Index
+from tiflow.exec.prepare.pipeline import doing
+from tiflow.exec.worker import env_entry
+from tiflow.exec.worker.main import Settings
+from tiflow.spec.failures import CannotRun
+from tiflow.spec.model import Command, Packages
+from tiflow.spec.packages import BUILDING, describe, files_of
+
+BUILDS_MAX = 4  #: at the same time. Beyond that, each project can still run one
+REMEMBERED_S = 60.0  #: time for which a failed build, or a successful check, holds for further tasks of its job
+DISK_CHECK_S, SIZE_CHECK_S = 0.1, 2.0
+PREBUILT_CHECK_S_MAX = 30.0
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class _Built(NamedTuple):
+    path: str
+    size_bytes: int
+
+
+class Environments:
+    """`prepare` is a step of `preparing`. `in_use` must return the assignments of all tasks and worker processes."""
+
+    def __init__(self, config: ExecutorConfig, settings: Settings, guardian: GuardianClient, boxes: Boxes) -> None:
+        self.in_use: Callable[[], Iterable[Assignment]] = tuple
+        self._config, self._variables, self._guardian, self._boxes = config, settings.env, guardian, boxes
+        self._data_dir = settings.data_dir
+        self._directory = f"{layout.public_dir(settings.data_dir)}/envs"
+        self._index = Index(config.packages, os.environ)
+        self._built: dict[str, _Built] = {}  #: by key, least recently used first
+        self._builds: dict[str, asyncio.Task[None]] = {}  #: by key
+        self._waiters: Counter[asyncio.Task[None]] = Counter()
+        self._building: Counter[str] = Counter()  #: by project
+        self._turn_ended = asyncio.Event()
+        self._outcomes: dict[tuple[str, int, int], Exception | None] = {}  #: by key, job uid and attempt
+        with suppress(OSError):  # there is none yet
+            for found in sorted(os.scandir(self._directory), key=lambda found: found.stat().st_mtime_ns):
+                match found.name.split("."):
+                    case [key, size, _] if size.isdecimal() and key not in self._built:
+                        self._built[key] = _Built(found.path, int(size))
+                    case _:
+                        REMOVER.submit(remove_tree, found.path)
+
+    async def prepare(self, assignment: Assignment) -> Assignment:
+        """Return the assignment with its environment. Raises CannotRun, NoSpace, OSError."""
+        if (packages := assignment.spec.packages) is None:
+            return assignment
+        if packages.prebuilt:
+            directory = await self._prebuilt(packages.prebuilt, assignment)
+        else:
+            directory = await self._cached(packages, assignment)
+        variables = env_entry.variables(directory, self._variables.get("PATH", os.defpath))
+        return replace(assignment, variables=assignment.variables | variables)
+
+    def _remember(self, key: tuple[str, int, int], outcome: Exception | None) -> None:
+        if key not in self._outcomes:
+            self._outcomes[key] = outcome
+            asyncio.get_running_loop().call_later(REMEMBERED_S, self._outcomes.pop, key)
+
+    async def _prebuilt(self, name: str, assignment: Assignment) -> str:
+        named = self._config.packages.prebuilt
+        if not (directory := name if name.startswith("/") else named.get(name)):
+            raise CannotRun(
+                f"env = {name}: this executor has no prebuilt environment of this name (packages.prebuilt has: "
+                f'{", ".join(named) or "none"}); for a package, write a list: ["{name}"]'
+            )
+        for_python = not isinstance(assignment.spec.work, Command)
+        if (checked := (f"{for_python}{directory}", assignment.job_uid, 0)) not in self._outcomes:
+            await self._guardian.wait_for_lease()
+            box, may_run = self._boxes.take("check"), True
+            try:
+                async with asyncio.timeout(PREBUILT_CHECK_S_MAX):
+                    await self._guardian.run_helper(box, "check_environment", directory, for_python)
+                may_run = False
+            except InvalidArgument as error:
+                raise CannotRun(box.explain(str(error), "")) from None
+            except TimeoutError:
+                raise OSError(f"env = {directory}: its file system does not respond") from None
+            finally:
+                self._boxes.release(box, may_run=may_run)
+            self._remember(checked, None)
+        return directory
+
+    async def _cached(self, packages: Packages, assignment: Assignment) -> str:
+        key = _key(assignment)
+        while (directory := self._use(key)) is None:
+            if (failed := self._outcomes.get(attempt := (key, assignment.job_uid, assignment.attempt))) is not None:
+                raise type(failed)(str(failed))
+            if key not in self._builds:
+                self._builds[key] = asyncio.create_task(self._build(key, packages, assignment))
+            try:
+                with doing(BUILDING):
+                    await self._wait_for(key, self._builds[key])
+            except (CannotRun, NoSpace, OSError) as error:
+                self._remember(attempt, error)
+                raise
+        return directory
+
+    def _use(self, key: str) -> str | None:
+        if (built := self._built.pop(key, None)) is None:
+            return None
+        try:
+            os.utime(built.path)
+        except FileNotFoundError:  # an operator has made space
+            return None
+        self._built[key] = built
+        return built.path
+
+    async def _wait_for(self, key: str, build: asyncio.Task[None]) -> None:
+        """The last waiter ends the build."""
+        self._waiters[build] += 1
+        try:
+            await asyncio.shield(build)
+        finally:
+            self._waiters[build] -= 1
+            if not self._waiters[build]:
+                del self._waiters[build], self._builds[key]
+                build.cancel()
+
+    @asynccontextmanager
+    async def _turn(self, project: str) -> AsyncIterator[None]:
+        """Builds can hang until their time limit. Those of one project must not delay other projects."""
+        while self._building[project] and self._building.total() >= BUILDS_MAX:
+            self._turn_ended.clear()
+            await self._turn_ended.wait()
+        self._building[project] += 1
+        try:
+            yield
+        finally:
+            self._building -= Counter([project])
+            self._turn_ended.set()
+
+    async def _build(self, key: str, packages: Packages, assignment: Assignment) -> None:
+        name, files = f"env = {describe(packages)}", files_of(assignment.spec)
+        async with self._turn(assignment.project):
+            started_s, box = time.monotonic(), self._boxes.take("build")
+            build = Build(self._guardian, box, self._index, self._variables)
+            running = asyncio.create_task(build.run(packages, f"{assignment.blob_dir}/{files and files.sha256}"))
+            try:
+                await self._watch(running, box, name)
+                built = await _in_thread(self._publish, key, build.directory, name)
+                if self._built.setdefault(key, built) is not built:  # a canceled build has finished meanwhile
+                    REMOVER.submit(self._remove, built.path)
+            except (CannotRun, NoSpace, OSError) as error:
+                log.info("environment_failed", job=assignment.job_id, error=str(error))
+                raise
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+                self._boxes.release(box, may_run=True)
+        took_s = round(time.monotonic() - started_s, 1)
+        log.info("environment_built", job=assignment.job_id, size_bytes=built.size_bytes, took_s=took_s)
+        self._evict(self._config.packages.cache_bytes)
+
+    async def _watch(self, running: asyncio.Task[None], box: Box, name: str) -> None:
+        """Wait for a build, within the limits of time and space. Raises CannotRun, NoSpace, OSError."""
+        config = self._config
+        started_s = measured_s = time.monotonic()
+        while not (await asyncio.wait([running], timeout=DISK_CHECK_S))[0]:
+            if time.monotonic() - started_s > config.packages.build_timeout_s:
+                raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
+            # before the reserve is reached, at which tasks are killed
+            if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve_bytes):
+                self._evict(0)
+                raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
+            if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
+                if await asyncio.to_thread(attempt_limits.size, box.path, box.uid) > config.limits.disk_bytes:
+                    raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
+                measured_s = time.monotonic()
+        running.result()
+
+    def _publish(self, key: str, source: str, name: str) -> _Built:
+        draft = self._new_path()
+        try:
+            os.makedirs(self._directory, 0o700, exist_ok=True)
+            os.chmod(self._directory, 0o711)
+            size_bytes = trees.seal(source, draft)
+            if size_bytes > self._config.packages.cache_bytes:
+                raise CannotRun(
+                    f"{name}: must have at most {self._config.packages.cache_size} (packages.cache-size), got "
+                    f"{show_bytes(size_bytes)}"
+                )
+            os.rename(draft, path := self._new_path(f"{key}.{size_bytes}."))
+            sync_directory(self._directory)
+        except OSError as error:
+            raise failure(f"{name} cannot be kept", error) from None
+        finally:
+            remove_tree(draft)
+        return _Built(path, size_bytes)
+
+    def _evict(self, bytes_max: int) -> None:
+        """Remove the least recently used environments that are not in use, until the rest has at most `bytes_max`."""
+        if (excess := sum(one.size_bytes for one in self._built.values()) - bytes_max) <= 0:
+            return
+        used: Collection[str] = {_key(one) for one in self.in_use() if one.spec.packages is not None}
+        for key in [key for key in self._built if key not in used]:
+            if excess > 0:
+                built = self._built.pop(key)
+                excess -= built.size_bytes
+                REMOVER.submit(self._remove, built.path)
+
+    def _remove(self, path: str) -> None:
+        os.rename(path, draft := self._new_path())
+        sync_directory(self._directory)  # a half of it must not look complete after a power cut
+        remove_tree(draft)
+
+    def _new_path(self, prefix: str = "") -> str:
+        return f"{self._directory}/{prefix}{os.urandom(12).hex()}"
+
+
+def _key(assignment: Assignment) -> str:
+    spec = assignment.spec
+    assert spec.packages is not None
+    python = sys.base_prefix, sys.version  # environments link to it
+    parts = assignment.project, sorted(spec.packages.requirements), spec.packages.prebuilt, files_of(spec), python
+    return hashlib.sha256(msgpack.encode(parts)).hexdigest()[:32]
+
+
+async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Like `asyncio.to_thread`, but not canceled: the result would be on the disk and not in the list."""
+    call = asyncio.ensure_future(asyncio.to_thread(function, *arguments))
+    while not call.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([call])
+    return call.result()

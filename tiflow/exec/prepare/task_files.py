@@ -1,0 +1,226 @@
+"""The step of `preparing` that lists the packs of an assignment, and fetches the outputs of earlier groups for it.
+
+These are kept in `public/outputs/<secret>/` while tasks need them. A start of the executor removes them all, so
+nothing incomplete is ever used.
+"""
+
+import asyncio
+import errno
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from msgspec.structs import replace
+
+from tiflow.base import terminal
+from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.boxes.pool import REMOVER
+from tiflow.exec.data import layout, unpacking
+from tiflow.exec.linux.trees import remove_tree
+from tiflow.exec.prepare.earlier_outputs import EarlierGroup, Lost, Output
+from tiflow.rpc.masters import Masters
+from tiflow.rpc.to_peers import Channels
+from tiflow.spec import packs
+from tiflow.spec.failures import CannotRun
+from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
+from tiflow.spec.packs import Entry, Pack
+
+WAIT_S_MAX = 20.0  #: time without progress after which files count as lost: an executor may be restarting
+RETRY_S = 0.5
+SWEEP_S = 1.0
+IDLE_S_MAX = 30.0  #: time for which the files that all tasks of a group need wait for further tasks
+PARALLEL_FILES = 4
+
+
+@dataclass
+class _Download:
+    directory: str
+    task: "asyncio.Task[None] | None" = None
+    placements: set[int] = field(default_factory=set)
+    used_s: float = 0.0
+    missing_bytes: int = 0
+
+
+class TaskFiles:
+    """`has_placement` tells whether a placement has unfinished tasks. `run` must be active."""
+
+    def __init__(
+        self,
+        data_dir: str,
+        reserve_bytes: int,
+        masters: Masters,
+        channels: Channels,
+        has_placement: Callable[[int], bool],
+    ) -> None:
+        self._root, self._reserve_bytes = f"{layout.public_dir(data_dir)}/outputs", reserve_bytes
+        self._masters, self._channels, self._has_placement = masters, channels, has_placement
+        self._groups: dict[tuple[str, int, str], EarlierGroup] = {}  #: by id and uid of the job, and name
+        #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
+        self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
+        self._preparing = 0
+        self._gone: dict[str, tuple[float, float]] = {}  #: by uid: when it was found gone first, and last
+        self.in_use: Callable[[], list[Assignment]] = list  #: returns the assignments of tasks and worker processes
+        self.has_free_slot: Callable[[], bool] = lambda: True
+        remove_tree(self._root)
+
+    async def prepare(self, assignment: Assignment) -> Assignment:
+        """See `preparing.Step`. The attachments must have been fetched."""
+        if (files := assignment.spec.files) is None:
+            return assignment
+        sent = (one for one in assignment.spec.attachments if one.role == "pack")
+        found = [Pack(f"{assignment.blob_dir}/{one.blob.sha256}", one.start, one.stop) for one in sent]
+        self._preparing += 1
+        try:
+            found += [await self._outputs_of(source, assignment) for source in files.outputs_of]
+        finally:
+            self._preparing -= 1
+        await self._check_room_for_copy(assignment)
+        return replace(assignment, packs=tuple(found), reserve_bytes=2 * self._reserve_bytes)
+
+    async def _check_room_for_copy(self, assignment: Assignment) -> None:
+        """Refuse tasks if not even one copy of what all of them get would fit. `unpacking` knows the exact size, and
+        checks it again, but by then the attempt has begun."""
+        group = assignment.job_uid, assignment.group
+        copies_now = isinstance(assignment.spec.work, Command) and self.has_free_slot()
+        if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self.in_use()):
+            return  # they may get a copy that exists, or its space
+        needed = sum(
+            one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
+        )
+        if needed and assignment.start_in_copy is not None and (free := await self._free_bytes()) < needed:
+            raise NoSpace(unpacking.lack_of_room(needed, free))
+
+    async def run(self) -> None:
+        """Remove what is no longer needed, until canceled."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            for key, download in list(self._downloads.items()):
+                assert download.task is not None
+                download.placements = set(filter(self._has_placement, download.placements))
+                if download.placements:
+                    download.used_s = time.monotonic()
+                elif key[3] or not download.task.done() or time.monotonic() - download.used_s > IDLE_S_MAX:
+                    self._discard(key)
+            if not self._preparing:
+                used = {key[0] for key in self._downloads}
+                self._groups = {key: group for key, group in self._groups.items() if group in used}
+
+    def _discard(self, key: tuple[EarlierGroup, int, str, range | None]) -> None:
+        download, loop = self._downloads.pop(key), asyncio.get_running_loop()
+        assert download.task is not None
+        download.task.cancel()
+        download.task.add_done_callback(lambda _: loop.run_in_executor(REMOVER, remove_tree, download.directory))
+
+    async def _outputs_of(self, source: OutputsOf, assignment: Assignment) -> Pack:
+        key = assignment.job_id, assignment.job_uid, source.group
+        group = self._groups.setdefault(key, EarlierGroup(*key[1:], self._masters, self._channels))
+        what, until_s = f"the output files of group {source.group}", None
+        while True:
+            try:
+                return await self._try(group, assignment, same_index=source.same_index)
+            except NotFound as error:
+                raise CannotRun(f"{what} are incomplete: {error}; submit the job again") from None
+            except (NoSpace, OSError) as error:
+                if isinstance(error, NoSpace) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise NoSpace(f"{what} cannot be fetched: {error}; free disk space there") from None
+                raise OSError(f"{what} cannot be fetched: {error}") from None
+            except TiflowError as error:
+                if time.monotonic() > (until_s := until_s or time.monotonic() + WAIT_S_MAX):
+                    remedy = "retry the job when they are available, or submit it again"
+                    raise Unavailable(f"{what} cannot be fetched: {error}; {remedy}") from None
+            await asyncio.sleep(RETRY_S)
+
+    async def _try(self, group: EarlierGroup, assignment: Assignment, *, same_index: bool) -> Pack:
+        tasks = range(assignment.start, assignment.stop) if same_index else None
+        while True:
+            revision = await group.refresh(assignment.placement)
+            try:
+                return await self._download((group, revision, assignment.start_in_copy or "", tasks), assignment)
+            except Lost as lost:
+                if lost.is_gone and self._may_return(lost.executor):
+                    await asyncio.sleep(RETRY_S)
+                elif not await group.compute_again(assignment.placement, revision, lost, tasks):
+                    if lost.is_gone:  # the job can be retried when it is back
+                        raise OSError(f"{lost}; start it and retry the job, or submit the job again") from None
+                    raise
+
+    def _may_return(self, executor: str) -> bool:
+        """Whether an executor was found to be gone only a short time ago."""
+        now_s = time.monotonic()
+        self._gone = {uid: times for uid, times in self._gone.items() if now_s - times[1] < 10 * WAIT_S_MAX}
+        since_s = self._gone.get(executor, (now_s,))[0]
+        self._gone[executor] = since_s, now_s
+        return now_s - since_s < WAIT_S_MAX
+
+    async def _download(self, key: tuple[EarlierGroup, int, str, range | None], assignment: Assignment) -> Pack:
+        group, _, _, tasks = key
+        if (download := self._downloads.get(key)) is None:
+            download = self._downloads[key] = _Download(f"{self._root}/{os.urandom(16).hex()}")
+            download.task = asyncio.create_task(self._fetch(download, group, key[2], tasks))
+        assert download.task is not None
+        download.placements.add(assignment.placement)
+        download.used_s = time.monotonic()
+        try:
+            await asyncio.shield(download.task)
+        except Exception:
+            if self._downloads.get(key) is download:
+                self._discard(key)
+            raise
+        return Pack(f"{download.directory}/pack", *((tasks.start, tasks.stop) if tasks else (0, 0)))
+
+    async def _fetch(self, download: _Download, group: EarlierGroup, start: str, tasks: range | None) -> None:
+        outputs = await group.outputs(tasks)
+        if tasks is None and len(outputs) > TASK_FILES_MAX:
+            raise CannotRun(
+                f"group {group.name} must have at most {TASK_FILES_MAX} output files to be an input, got "
+                f"{len(outputs)}; let its tasks write archives, or set same-index"
+            )
+        download.missing_bytes = sum(one.size_bytes for one in outputs)
+        directory = os.path.join(start, group.name)
+        await asyncio.to_thread(_write_pack, download.directory, directory, outputs, tasks)
+        waiting = ((number, one) for number, one in enumerate(outputs) if one.size_bytes)
+
+        async def fetch_some() -> None:
+            for number, output in waiting:
+                await self._check_room()
+                await group.download(output, f"{download.directory}/{number}")
+                download.missing_bytes -= output.size_bytes
+
+        fetching = [asyncio.create_task(fetch_some()) for _ in range(PARALLEL_FILES)]
+        try:
+            await asyncio.gather(*fetching)
+        finally:
+            for one in fetching:
+                one.cancel()
+            await asyncio.wait(fetching)
+
+    async def _check_room(self) -> None:
+        free = await self._free_bytes()
+        if free < (needed := sum(one.missing_bytes for one in self._downloads.values())):
+            raise NoSpace(
+                f"this executor needs {terminal.size(needed)} of disk space, and has {terminal.size(max(free, 0))}"
+            )
+
+    async def _free_bytes(self) -> int:
+        disk = await asyncio.to_thread(os.statvfs, os.path.dirname(self._root))
+        return disk.f_bavail * disk.f_frsize - 2 * self._reserve_bytes
+
+
+def _write_pack(directory: str, top: str, outputs: list[Output], tasks: range | None) -> None:
+    """Write the pack whose entries name the files by their positions. Tasks get them in the directory `top`."""
+    entries = [Entry(task, packs.DIRECTORY, top) for task in ((packs.ALL,) if tasks is None else tasks)]
+    for task, grouped in groupby(enumerate(outputs), lambda one: packs.ALL if tasks is None else one[1].task):
+        own = list(grouped)
+        large = packs.choose_large([output.size_bytes for _, output in own])
+        for at, (number, output) in enumerate(own):
+            kind, target = packs.LARGE if at in large else packs.FILE, str(number) if output.size_bytes else ""
+            entries.append(Entry(task, kind, f"{top}/{output.task}/{output.name}", 0, output.size_bytes, target))
+    for path in (os.path.dirname(directory), directory):
+        os.makedirs(path, exist_ok=True)
+        os.chmod(path, 0o711)
+    with open(f"{directory}/pack", "wb") as file:
+        file.write(packs.encode_index(entries))
+        os.fchmod(file.fileno(), 0o444)

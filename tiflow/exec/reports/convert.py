@@ -1,0 +1,75 @@
+"""Conversion between protobuf messages and the executor's types."""
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec import Raw, msgpack
+
+from tiflow.errors import InvalidArgument
+from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.outbox import Batch, Report
+from tiflow.exec.prepare.pipeline import needs_preparation
+from tiflow.exec.reports.secret_files import read_files
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.model import GroupSpec
+from tiflow.spec.rules import check_id
+
+_encode = msgpack.Encoder().encode
+_decode_group = msgpack.Decoder(GroupSpec).decode
+_decode_items = msgpack.Decoder(tuple[Raw, ...]).decode
+
+
+def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assignment:
+    """Decode an assignment, and read those of its secrets that are among `secret_files`. Raises InvalidArgument, for
+    example if a newer master uses unknown fields."""
+    try:
+        spec = _decode_group(message.group)
+        items = _decode_items(message.items) if message.items else ()
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"{error}; upgrade the executor") from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(str(error)) from None
+    check_id("group", spec.name)  # it becomes part of a path
+    if items and len(items) != message.stop - message.start:
+        raise InvalidArgument(f"items: {len(items)} for {message.stop - message.start} tasks")
+    return Assignment(
+        placement=message.placement,
+        job_id=message.job_id,
+        job_uid=message.job_uid,
+        spec=spec,
+        start=message.start,
+        stop=message.stop,
+        attempt=message.attempt,
+        failures=message.failures,
+        job_key=message.job_key,
+        items=items,
+        left=message.left,
+        tentative=message.tentative,
+        traceparents=dict(message.traceparents),
+        secrets=dict(message.secrets) | read_files(spec.secrets, message.project, secret_files)
+        if spec.secrets
+        else {},
+        project=message.project,
+        is_ready=not needs_preparation(spec),
+    )
+
+
+def events(batch: Batch) -> pb.Events:
+    return pb.Events(seq=batch.seq, events=[event(report) for report in batch.reports])
+
+
+def event(report: Report) -> pb.TaskEvent:
+    """Convert a report. Raises ValueError if a number is out of range."""
+    return pb.TaskEvent(
+        placement=report.placement,
+        start=report.start,
+        stop=report.stop,
+        kind=report.kind,
+        results=b"" if report.results is None else _encode(report.results),
+        error=report.error,
+        exit_code=report.exit_code,
+        final=report.final,
+        run_us=report.run_us,
+        cpu_us=report.cpu_us,
+        memory_bytes=report.memory_bytes,
+    )

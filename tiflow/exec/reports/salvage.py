@@ -1,0 +1,77 @@
+"""Recovers outcomes of tasks that a dead agent had not read.
+
+Those of worker processes are in the shared memory; the guardian has those of commands.
+"""
+
+import json
+import mmap
+import os
+
+import msgspec
+from msgspec import Struct
+
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.agent.outbox import Report
+from tiflow.exec.data import keeping, layout
+from tiflow.exec.linux.verdicts import describe_end
+from tiflow.exec.worker import main
+from tiflow.spec.model import ERROR_CHARS_MAX
+
+
+def commands(fd: int) -> list[Report]:
+    """Return the reports of ended commands, from the file of `guardian.salvage_file`."""
+    found = []
+    for exit in json.loads(os.pread(fd, os.fstat(fd).st_size, 0)):
+        exit_code = os.waitstatus_to_exitcode(exit["status"])
+        kind, error = ("failed", describe_end(exit)[:ERROR_CHARS_MAX]) if exit_code else ("succeeded", "")
+        report = Report(exit["placement"], exit["index"], exit["index"] + 1, kind, error=error, exit_code=exit_code)
+        report.run_us, report.cpu_us, report.memory_bytes = exit["run_us"], exit["cpu_us"], exit["memory_bytes"]
+        found.append(report)
+    return found
+
+
+class _Batch(Struct, array_like=True):
+    placement: int
+    start: int
+    stop: int
+    job_uid: int
+    group: str
+    attempt: int
+    has_outputs: bool
+
+
+def record(run: Run) -> bytes:
+    """Encode the agent's copy of what a worker process runs. A task can write anything into the shared memory."""
+    task = run.assignment
+    batch = _Batch(
+        task.placement, run.start, run.stop, task.job_uid, task.group, task.attempt, bool(task.spec.outputs)
+    )
+    return msgspec.json.encode(batch) + b"\n"
+
+
+def reports(memory_fd: int, box: str) -> list[Report]:
+    """Return the reports of a worker process's last batch, one per task, because some may have been sent already."""
+    with mmap.mmap(memory_fd, main.SHARED_BYTES, prot=mmap.PROT_READ) as memory:
+        words = memoryview(memory)[: main.ENDS_AT].cast("Q")
+        placement, start, filled = words[main.PLACEMENT], words[main.START], words[main.FILLED]
+        words.release()
+        try:
+            with open(layout.batch_path(box), "rb") as file:
+                batch = msgspec.json.decode(file.readline(), type=_Batch)
+            ends = main.ends(memory, 0, filled, most=batch.stop - batch.start)
+        except (OSError, ValueError, main.Damaged):
+            return []
+    if (placement, start) != (batch.placement, batch.start):  # or the copy could not be written
+        return []
+    first = keeping.Task(batch.job_uid, batch.group, start, batch.attempt)
+    found = []
+    for at, end in enumerate(keeping.keep_ends(box, first, ends, has_outputs=batch.has_outputs), start=start):
+        if end.result is not None:
+            report = Report(placement, at, at + 1, "succeeded", [end.result])
+        elif end.stopped:
+            continue  # only the agent knew the reason
+        else:
+            report = Report(placement, at, at + 1, "failed", error=end.error, final=end.final)
+        report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
+        found.append(report)
+    return found

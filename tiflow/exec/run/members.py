@@ -1,0 +1,460 @@
+"""The agent's side of the job masters and workers (members) that run on this executor.
+
+A member communicates only with its agent, which forwards its calls to the masters (start workers, checkpoints) and to
+the executors of other members (messages, requests). So a member needs no certificate and cannot impersonate another
+one: the agent adds the name and attempt from the leader's assignment.
+"""
+
+import asyncio
+import signal
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
+
+import grpc
+import structlog
+from msgspec import Struct
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.data.results import Keeper
+from tiflow.exec.linux import procs
+from tiflow.exec.run.commands import CommandSlot
+from tiflow.exec.run.liveness import Liveness
+from tiflow.exec.worker import member_protocol
+from tiflow.exec.worker.member_protocol import Link
+from tiflow.framework.port import (
+    BODY_BYTES_MAX,
+    ENVELOPE_BYTES_MAX,
+    MASTER,
+    SAMPLES_MAX,
+    STATUS_BYTES_MAX,
+    About,
+    Envelope,
+    Report,
+    Request,
+    Response,
+    WorkerRow,
+    metric_error,
+    name_of,
+    place_of,
+)
+from tiflow.framework.types import preset_entries
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import TICKET, address_of
+from tiflow.rpc.masters import Masters
+from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.to_peers import Channels
+from tiflow.spec.model import TASKS_PER_JOB_MAX, Framework
+
+DELIVER_S = 30.0  #: time that another member gets to handle messages or a request
+KEYS_PAGE = 1_000
+TABLES_MAX = 1_000  #: worker tables, for job masters that were placed here and have not started
+
+Key: TypeAlias = tuple[int, str, int]  #: job uid, group, index
+
+log = structlog.get_logger()
+
+
+class MemberSlot(CommandSlot):
+    """The process of a member, the pipes of its output, and the socket between member and agent."""
+
+    def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
+        super().__init__(token, run, started, boxes, log_bytes_max)
+        self.sock, member_end = procs.socket_to_task()
+        self.child_fds.append(member_end.detach())
+        self.link: Link | None = None
+        self.end: member_protocol.End | None = None  #: the outcome that it has sent
+        self.stopping = ""  #: reason why it was asked to stop; "": it was not
+        self.serving: asyncio.Task[None] | None = None
+        self.watching: asyncio.Task[None] | None = None
+        self.liveness = Liveness()
+        self.routes: dict[Key, tuple[str, bytes]] = {}  #: to other members: address of the executor, and ticket
+
+    @property
+    def key(self) -> Key:
+        assignment = self.run.assignment
+        return assignment.job_uid, assignment.group, self.run.start
+
+    @property
+    def work(self) -> Framework:
+        work = self.run.assignment.spec.work
+        assert isinstance(work, Framework)
+        return work
+
+    @property
+    def name(self) -> str:
+        assignment = self.run.assignment
+        return name_of(assignment.group, self.run.start, assignment.spec.count)
+
+    @property
+    def is_master(self) -> bool:
+        return not self.work.kind
+
+    def close(self, *, may_run: bool = False) -> None:
+        super().close(may_run=may_run)
+        for task in (self.serving, self.watching):
+            if task is not None:
+                task.cancel()
+        if self.link is not None:
+            self.link.close()
+        else:
+            self.sock.close()
+
+
+class _Reported(Struct):
+    """The newest report about a member."""
+
+    message: pb.Report
+    status_at_s: float = 0.0  #: monotonic time at which the member reported its status
+
+
+class Members:
+    """The members on this executor. `entries`: `module:Class` of configured job types. `on_report` is called when
+    there are new reports to send."""
+
+    def __init__(
+        self, keeper: Callable[[str], Keeper], entries: Mapping[str, str], masters: Masters, channels: Channels
+    ) -> None:
+        self.masters = masters
+        self.on_report: Callable[[], None] = lambda: None
+        self._keeper = keeper
+        self._entries = preset_entries(entries)
+        self._channels = channels
+        self._here: dict[Key, MemberSlot] = {}
+        self._tables: dict[int, dict[str, WorkerRow]] = {}  #: placement of a job master → its workers, by name
+        self._partial: dict[int, set[str]] = {}  #: placements whose table arrives in parts → the names so far
+        self._waiting: dict[int, asyncio.Future[None]] = {}  #: placements of job masters that wait for their table
+        self._reports: dict[tuple[int, int], _Reported] = {}  #: (placement, index) → last report of a running member
+        self._unsent: dict[tuple[int, int], _Reported] = {}
+
+    # ---- life cycle of a member
+
+    def begin(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+        """Serve and watch a member whose process was started."""
+        self._here[slot.key] = slot
+        slot.serving = asyncio.create_task(self._serve(slot))
+        slot.watching = asyncio.create_task(self._watch(slot, send_signal))
+
+    async def _watch(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+        """Report a member that is stuck, and then kill it."""
+        liveness, reported = slot.liveness, ""
+        while not liveness.expired:
+            await asyncio.sleep(member_protocol.HEARTBEAT_S)
+            if self._here.get(slot.key) is not slot:
+                return
+            liveness.tick()
+            if liveness.stuck and not reported:
+                log.warning("member_stuck", job=slot.run.assignment.job_id, member=slot.key[1], reason=liveness.stuck)
+                slot.note(f"tiflow: {liveness.stuck}")
+                send_signal(member_protocol.PRINT_STACKS)
+            if liveness.stuck != reported:
+                self._next_report(slot).message.stuck = reported = liveness.stuck
+        slot.end = slot.end or member_protocol.End(error=liveness.stuck)
+        send_signal(signal.SIGKILL)
+
+    def stop(self, slot: MemberSlot, reason: str) -> None:
+        slot.stopping = reason
+        if slot.link is not None:
+            slot.link.tell(member_protocol.Stop(reason))
+
+    async def ended(self, slot: MemberSlot) -> None:
+        """Wait until all messages of an exited member are handled, and forget it."""
+        if slot.serving is not None:
+            await asyncio.wait([slot.serving], timeout=1.0)
+        self.forget(slot)
+
+    def forget(self, slot: MemberSlot) -> None:
+        if self._here.get(slot.key) is slot:
+            del self._here[slot.key]
+        placement = slot.run.assignment.placement
+        self._reports.pop((placement, slot.run.start), None)
+        self._tables.pop(placement, None)
+        self._waiting.pop(placement, None)
+        self._partial.pop(placement, None)
+
+    async def _serve(self, slot: MemberSlot) -> None:
+        async def on_ask(what: member_protocol.Question) -> member_protocol.Answer:
+            return await self._answer(slot, what)
+
+        def on_note(note: member_protocol.Note) -> None:
+            match note:
+                case member_protocol.Reported(report):
+                    self._take_report(slot, report)
+                case member_protocol.Heartbeat(timeout_s):
+                    slot.liveness.beat(timeout_s)
+                case member_protocol.Stuck(reason):
+                    slot.liveness.give_up(reason)
+                case member_protocol.End():
+                    slot.end = note
+                    if not slot.stopping:  # otherwise its threads have the grace period
+                        slot.liveness.give_up("")  # a thread that hangs would keep the process alive
+
+        opened = await Link.open(slot.sock, on_ask, on_note, member_protocol.VALUES_MAX)
+        rows = await self._rows_for(slot) if slot.is_master else None
+        slot.link = opened
+        for note in member_protocol.in_frames(self._begin(slot, rows)):
+            opened.tell(note)
+        if slot.stopping:
+            opened.tell(member_protocol.Stop(slot.stopping))
+        await opened.run()
+
+    def _begin(self, slot: MemberSlot, rows: tuple[WorkerRow, ...] | None) -> member_protocol.Begin:
+        assignment, work = slot.run.assignment, slot.work
+        return member_protocol.Begin(
+            about=About(
+                job_id=assignment.job_id,
+                job_uid=assignment.job_uid,
+                type=work.type,
+                kind=work.kind,
+                name=slot.name,
+                attempt=assignment.attempt,
+                config=bytes(slot.run.items[0]) if slot.run.items else work.config,
+                path=work.path,
+                retry=assignment.spec.retry,
+            ),
+            group=assignment.group,
+            index=slot.run.start,
+            entry=self._entries.get(work.type, ""),
+            keeper=self._keeper(slot.box.path),
+            rows=rows,
+        )
+
+    async def _rows_for(self, slot: MemberSlot) -> tuple[WorkerRow, ...]:
+        """Return all workers of a job master. Waits until the leader has sent them."""
+        placement = slot.run.assignment.placement
+        if placement not in self._tables or placement in self._partial:
+            complete = self._waiting[placement] = asyncio.get_running_loop().create_future()
+            await complete
+        return tuple(self._tables[placement].values())
+
+    # ---- messages of the leader
+
+    def take_rows(self, members: pb.Members) -> None:
+        """Update the states of the workers of a job master that was placed here."""
+        rows = {member.name: _row(member) for member in members.members}
+        placement = members.placement
+        if members.whole:
+            self._tables.setdefault(placement, {})
+            self._partial[placement] = set()
+            self._limit_tables()
+        if (table := self._tables.get(placement)) is None:
+            return
+        table |= rows
+        removed: tuple[str, ...] = ()
+        if placement in self._partial:
+            self._partial[placement].update(rows)
+            if not members.more:
+                removed = tuple(table.keys() - self._partial.pop(placement))
+        for name in removed:
+            del table[name]
+        if placement in self._waiting:
+            if not members.more:  # a job master starts with the complete table
+                complete = self._waiting.pop(placement)
+                if not complete.done():
+                    complete.set_result(None)
+            return
+        slot = next((slot for slot in self._here.values() if slot.run.assignment.placement == placement), None)
+        if slot is not None and slot.link is not None:
+            slot.link.tell(member_protocol.Rows(tuple(rows.values()), removed))
+
+    def _limit_tables(self) -> None:
+        """Drop the oldest table of a job master that never started."""
+        if len(self._tables) > TABLES_MAX + len(self._here):
+            running = {slot.run.assignment.placement for slot in self._here.values()}
+            oldest = next(placement for placement in self._tables if placement not in running)
+            del self._tables[oldest]
+            self._partial.pop(oldest, None)
+
+    # ---- reports to the leader
+
+    def take_reports(self) -> list[pb.Report]:
+        """Return the unsent reports, and mark them as sent."""
+        reports, self._unsent = list(self._unsent.values()), {}
+        for one in reports:
+            one.message.status_age_ms = round((time.monotonic() - one.status_at_s) * 1_000)
+        return [one.message for one in reports]
+
+    def resend_all(self) -> None:
+        """Mark all reports as unsent: a new leader does not have the earlier ones."""
+        self._unsent = self._reports | self._unsent
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent)
+
+    def _take_report(self, slot: MemberSlot, report: Report) -> None:
+        if len(report.status) > STATUS_BYTES_MAX or len(report.samples) > SAMPLES_MAX:
+            return  # `tiflow.framework` has already rejected it with an error; this is a bypass
+        reported = self._next_report(slot)
+        if report.status:
+            reported.message.status, reported.status_at_s = report.status, time.monotonic()
+        del reported.message.samples[:]
+        for one in report.samples:
+            if not metric_error(one.name, one.labels, one.kind):  # a message that is too large would end the session
+                reported.message.samples.add(name=one.name, value=one.value, labels=one.labels, kind=one.kind)
+
+    def _next_report(self, slot: MemberSlot) -> _Reported:
+        """Return the report about a member, which is sent after the caller has changed it."""
+        placement, index = key = (slot.run.assignment.placement, slot.run.start)
+        self._unsent[key] = self._reports.setdefault(key, _Reported(pb.Report(placement=placement, index=index)))
+        self.on_report()
+        return self._reports[key]
+
+    # ---- questions of members
+
+    async def _answer(self, slot: MemberSlot, what: member_protocol.Question) -> member_protocol.Answer:
+        uid, attempt = slot.run.assignment.job_uid, slot.run.assignment.attempt
+        match what:
+            case member_protocol.StartWorker(worker, number) if slot.is_master:
+                await self.masters.call(api.StartWorkers(uid, attempt, worker, number, number))
+            case member_protocol.StopWorker(name, number, remove) if slot.is_master:
+                group, every = place_of(name)[0], (0, TASKS_PER_JOB_MAX)
+                await self.masters.call(api.StopWorkers(uid, attempt, group, *every, remove, number, number))
+            case member_protocol.Get(key):
+                found = await self.masters.call(api.GetCheckpoint(holder=_holder(slot), key=key))
+                return found.value if found is not None else None
+            case member_protocol.Put(key, None):
+                await self.masters.call(api.DeleteCheckpoint(holder=_holder(slot), key=key))
+            case member_protocol.Put(key, bytes() as value):
+                await self.masters.call(api.PutCheckpoint(holder=_holder(slot), key=key, value=value))
+            case member_protocol.Keys(prefix):
+                return await self._keys(slot, prefix)
+            case member_protocol.Deliver(envelope):
+                await self._deliver(slot, envelope)
+            case member_protocol.Call(to, request):
+                return await self._call(slot, to, request)
+        return None
+
+    async def _keys(self, slot: MemberSlot, prefix: str) -> list[str]:
+        keys: list[str] = []
+        while True:
+            after = keys[-1] if keys else ""
+            request = api.ListCheckpoints(holder=_holder(slot), prefix=prefix, after=after, limit=KEYS_PAGE)
+            page = await self.masters.call(request)
+            keys += [one.key for one in page]
+            if len(page) < KEYS_PAGE:
+                return keys
+
+    async def _deliver(self, slot: MemberSlot, envelope: Envelope) -> None:
+        key = _key(slot, envelope.to)
+        request = pb.DeliverRequest(
+            job_uid=key[0],
+            sender=slot.name,
+            attempt=slot.run.assignment.attempt,
+            to=envelope.to,
+            first=envelope.first,
+            messages=envelope.messages,
+        )
+        if key in self._here:
+            await self.deliver(request)
+            return
+        await self._ask(slot, key, "Deliver", request)
+
+    async def _call(self, slot: MemberSlot, to: str, request: Request) -> Response:
+        key = _key(slot, to)
+        asking = ask_request(key[0], to, request)
+        return response_of(
+            await (self.ask(asking) if key in self._here else self._ask(slot, key, "AskMember", asking))
+        )
+
+    async def _ask(self, slot: MemberSlot, key: Key, method: str, request: Any) -> Any:
+        """Call the executor of another member."""
+        is_known = key in slot.routes
+        address, ticket = slot.routes[key] = slot.routes.get(key) or await self._find(slot, key)
+        try:
+            call = getattr(self._channels.executor(address), method)
+            return await call(request, timeout=DELIVER_S, metadata=((TICKET, ticket),))
+        except grpc.RpcError as failure:
+            error = from_rpc_error(failure, write=True)
+        slot.routes.pop(key, None)  # the member may have moved, or the ticket has ended
+        if is_known and isinstance(error, Unauthenticated):
+            return await self._ask(slot, key, method, request)
+        raise Unavailable(str(error)) if isinstance(error, NotFound | Unauthenticated) else error
+
+    async def _find(self, slot: MemberSlot, key: Key) -> tuple[str, bytes]:
+        """Return the address of a member's executor, and a ticket. Raises NotFound if the member has ended or does
+        not exist, Unavailable if it is waiting for an executor."""
+        _, group, index = key
+        try:
+            return await self.masters.call(api.FindMember(_holder(slot), group, index))
+        except FailedPrecondition:  # the leader has an older release
+            tasks = await self.masters.call(api.ListTasks(slot.run.assignment.job_id, group, index, 1))
+            return address_of(group, tasks), b""
+
+    # ---- requests of other executors and of masters to members here
+
+    async def deliver(self, request: pb.DeliverRequest) -> None:
+        """Deliver messages and wait for the member's acknowledgment. Raises Unavailable if it is not running here."""
+        if sum(len(message) for message in request.messages) > ENVELOPE_BYTES_MAX:
+            raise InvalidArgument(f"messages: must have at most {ENVELOPE_BYTES_MAX} bytes in total")
+        envelope = Envelope(request.sender, request.attempt, request.to, request.first, tuple(request.messages))
+        await self._link_of(request.job_uid, request.to).ask(member_protocol.Deliver(envelope))
+
+    async def ask(self, request: pb.AskMemberRequest) -> pb.AskMemberReply:
+        """Send a request to a member and return its response. Raises Unavailable if it is not running here."""
+        if len(request.body) > BODY_BYTES_MAX:
+            raise InvalidArgument(f"body: must have at most {BODY_BYTES_MAX} bytes, got {len(request.body)}")
+        asked = Request(request.method, request.path, request.query, dict(request.headers), request.body)
+        call = member_protocol.Call(request.to, asked)
+        response = await self._link_of(request.job_uid, request.to).ask(call, Response)
+        return pb.AskMemberReply(status=response.status, headers=response.headers, body=response.body)
+
+    def _link_of(self, job_uid: int, name: str) -> Link:
+        try:
+            group, index = place_of(name)
+        except ValueError as error:
+            raise InvalidArgument(f"to: {error}") from None
+        slot = self._here.get((job_uid, group, index))
+        if slot is None or slot.link is None:
+            member = f"worker {name}" if name else "the job master"
+            raise Unavailable(f"{member} of the job with uid {job_uid} is not running on this executor")
+        return slot.link
+
+
+def ask_request(job_uid: int, to: str, request: Request) -> pb.AskMemberRequest:
+    return pb.AskMemberRequest(
+        job_uid=job_uid,
+        to=to,
+        method=request.method,
+        path=request.path,
+        query=request.query,
+        headers=request.headers,
+        body=request.body,
+    )
+
+
+def response_of(reply: pb.AskMemberReply) -> Response:
+    return Response(reply.status, dict(reply.headers), reply.body)
+
+
+def _key(slot: MemberSlot, name: str) -> Key:
+    try:
+        return (slot.run.assignment.job_uid, *place_of(name))
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
+
+
+def _holder(slot: MemberSlot) -> api.Holder:
+    assignment = slot.run.assignment
+    name = MASTER if slot.is_master else f"{assignment.group}/{slot.run.start}"
+    return api.Holder(job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt)
+
+
+def _row(member: pb.Member) -> WorkerRow:
+    return WorkerRow(
+        name=member.name,
+        kind=member.kind,
+        state=member.state,
+        attempt=member.attempt,
+        failures=member.failures,
+        losses=member.losses,
+        last_end=member.last_end,
+        executor=member.executor,
+        error=member.error,
+        status=member.status,
+        result=member.result,
+        digest=member.digest,
+    )

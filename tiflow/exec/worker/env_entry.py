@@ -1,0 +1,85 @@
+"""Switches a worker process to an environment, as if the Python of that had started it.
+
+A new interpreter would need about 100 ms to import what the worker process already has.
+"""
+
+import os
+import site
+import sys
+from contextlib import suppress
+from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
+
+import tiflow
+from tiflow.errors import InvalidArgument
+from tiflow.exec.worker import env_imports
+from tiflow.spec.model import GroupSpec
+from tiflow.spec.python import running
+from tiflow.spec.python.versions import PYTHON
+
+STUB = f"{os.path.dirname(__file__)}/stub"
+_STANDARD = os.path.dirname(os.__file__)
+
+
+def variables(directory: str, search_path: str) -> dict[str, str]:
+    """Return the environment variables of tasks in an environment. `search_path`: their usual PATH."""
+    return {
+        "VIRTUAL_ENV": directory,
+        "PATH": f"{directory}/bin:{search_path}",
+        "PYTHONPATH": STUB,
+        "TIFLOW_OWN_PATH": ":".join([PYTHON, *_own_path()]),
+    }
+
+
+def check(directory: str, for_python: bool) -> list[str]:
+    """Check a prebuilt environment, in a helper process. Raises InvalidArgument."""
+    if not os.access(f"{directory}/bin/python", os.X_OK):
+        raise InvalidArgument(
+            f"env = {directory}: tasks on this executor cannot run its bin/python; create the environment there, or "
+            "choose executors that have it with selectors"
+        )
+    if for_python and not os.path.isdir(_site_packages(directory)):
+        raise InvalidArgument(
+            f"env = {directory}: has no lib/python{PYTHON}/site-packages; create it with Python {PYTHON}, which this "
+            "executor runs"
+        )
+    return []
+
+
+def enter(directory: str, spec: GroupSpec) -> None:
+    """Make the packages of an environment the only ones that this process can import, besides tiflow."""
+    files = tuple(one for one in spec.attachments if one.role == "packages")
+    running.inherited = spec.packages, files
+    sys.meta_path[:] = [BuiltinImporter, FrozenImporter, PathFinder]
+    env_imports.separate(_own_path(), keep=lambda name: name.startswith("_sysconfigdata"))
+    sys.path[:] = [STUB, *filter(_is_standard, sys.path)]
+    sys.prefix = sys.exec_prefix = directory
+    sys.executable = f"{directory}/bin/python"
+    sys.modules.pop("sysconfig", None)  # it has copies of these
+    if spawn := sys.modules.get("multiprocessing.spawn"):
+        spawn.set_executable(sys.executable)
+    site.PREFIXES, site.ENABLE_USER_SITE = [directory], False
+    site.addsitedir(_site_packages(directory))
+    if _includes_system_packages(directory):
+        site.PREFIXES.append(sys.base_prefix)
+        for one in site.getsitepackages([sys.base_prefix]):
+            site.addsitedir(one)
+    sys.path_importer_cache.clear()  # the code of local projects has not been unpacked yet
+
+
+def _own_path() -> list[str]:
+    """Return the directories from which the executor imports. The first has tiflow."""
+    return list(dict.fromkeys([os.path.dirname(os.path.dirname(tiflow.__file__)), *filter(os.path.isabs, sys.path)]))
+
+
+def _is_standard(entry: str) -> bool:
+    return entry == _STANDARD or entry.endswith(("/lib-dynload", f"/python{PYTHON.replace('.', '')}.zip"))
+
+
+def _site_packages(directory: str) -> str:
+    return f"{directory}/lib/python{PYTHON}/site-packages"
+
+
+def _includes_system_packages(directory: str) -> bool:
+    with suppress(OSError), open(f"{directory}/pyvenv.cfg", "rb") as file:
+        return b"include-system-site-packages=true" in file.read().lower().replace(b" ", b"")
+    return False

@@ -1,0 +1,457 @@
+"""A worker process: it is forked from the guardian and runs batches of `python` tasks of one job.
+
+Batches arrive over a socket. The outcomes of tasks are written to memory that is shared with the agent, so that none
+is lost when a task crashes the process. A byte on the socket notifies the agent. Durable jobs also send their
+requests to the leader through the socket, and read the replies.
+"""
+
+import faulthandler
+import importlib
+import mmap
+import os
+import select
+import signal
+import struct
+import threading
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Annotated, Any, Never, TypeAlias
+
+from msgspec import Meta, Struct, convert, msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import TaskStopped
+from tiflow.exec.data import layout, outputs
+from tiflow.exec.data.results import Keeper, ResultTooLarge
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.procs import boot_ns
+from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
+from tiflow.exec.worker.functions import Batch, Functions
+from tiflow.exec.worker.resources import Meter, WorkDirectory, apply_limits, resident_bytes
+from tiflow.exec.worker.sent_directory import SentDirectory
+from tiflow.exec.worker.streams import Streams
+from tiflow.spec.failures import CannotRun, TryAgain, cut, describe_with, traceback_of
+from tiflow.spec.model import (
+    ERROR_CHARS_MAX,
+    RESULT_INLINE_BYTES_MAX,
+    Call,
+    ErrorText,
+    GroupSpec,
+    Limits,
+    Python,
+    Result,
+)
+from tiflow.spec.python import hints, running
+from tiflow.spec.python.exiting import exit_code, exit_process
+
+EXIT_S_MAX = 60  #: upper bound of the grace period of a process that exits, because it occupies no slot
+NOTIFY_NS = 5_000_000  #: minimum interval between two notifications of the agent during a batch
+SHARED_BYTES = 2 << 20  #: size of the shared memory; unused pages are not allocated
+END_BYTES_MAX = 4 * ERROR_CHARS_MAX + 64  #: maximum size of an encoded End
+
+#: words at the beginning of the shared memory
+POSITION = 0  #: batch number << 32 | index of the current or last task
+STARTED_NS = 1  #: start time of that task, CLOCK_BOOTTIME
+FILLED = 2  #: number of the Ends << 32 | their size; updated by the worker after the data, reset to 0 by the agent
+DONE = 3  #: number of the last completed batch
+SKIP = 4  #: set by the agent: batches up to this number start no further tasks
+STOP = 5  #: set by the agent before SIGTERM: the running task of batches up to this number must stop
+RECYCLE = 6  #: set by the worker before DONE: the process must be replaced
+PLACEMENT = 7  #: placement of the batch; set by the agent after FILLED; `salvage` checks it
+START = 8  #: first task of the batch; set like PLACEMENT
+#: 9 to 11 are in streams.py
+WORDS = 16
+ENDS_AT = WORDS * 8
+
+LENGTH = struct.Struct("<I")
+ASK = b"?"  #: comes before the length of a request
+
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
+
+
+class Settings(Struct, frozen=True):
+    """Settings of a worker process."""
+
+    data_dir: str
+    log_bytes_max: int
+    result_bytes_max: int
+    env: dict[str, str] = {}
+    preload: tuple[str, ...] = ()
+    tasks_max: int = 0  #: number of tasks after which the process is recycled; 0: unlimited
+    growth_bytes_max: int = 0  #: growth of resident memory since the first batch that causes recycling; 0: unlimited
+    results_url: str = ""  #: URL of the shared store for large results; "": they are stored below data_dir
+    # set by the guardian
+    box: str = ""
+    work_dir: str = ""  #: own directory of the process, which is empty when a task starts
+    cgroup: str = ""  #: cgroup that the process may create to limit its memory
+    lent: tuple[int, ...] = ()  #: instead of `cgroup`: see `Cgroups.lend`
+
+    def of(self, token: str, box: str, cgroup: str, lent: tuple[int, ...], *, preloads: bool = True) -> "Settings":
+        """Return the settings of a single process."""
+        preload = self.preload if preloads else ()
+        return replace(self, box=box, work_dir=f"{box}/{token}", cgroup=cgroup, lent=lent, preload=preload)
+
+    def keeper(self, box: str) -> Keeper:
+        return Keeper(box, self.result_bytes_max, self.results_url)
+
+
+class End(Struct, array_like=True, frozen=True):
+    """The outcome of one task. The Ends of a batch are in the order of its tasks."""
+
+    result: Result | None  #: None: the task failed or was stopped
+    run_us: Count
+    error: ErrorText = ""
+    final: bool = False
+    stopped: bool = False  #: whether the agent stopped the task
+    cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
+    memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
+    leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
+
+
+_ARRAY = struct.Struct(">BI")  #: header of an array in msgpack
+_decode_ends = msgpack.Decoder(list[End]).decode
+_encode = msgpack.Encoder().encode
+_decode_batch = msgpack.Decoder(Batch).decode  # slow to create, so not in each worker process
+
+
+_UNLIMITED = Limits()
+_NONE = _encode(None)
+_variables: dict[bytes, bytes] = os.environb._data  # type: ignore[attr-defined]
+
+
+def _set_variable(name: bytes, value: bytes) -> None:
+    """Set an environment variable. `os.environ` needs as long for that as the rest of a short task."""
+    os.putenv(name, value)
+    _variables[name] = value
+
+
+def settings_of(settings: dict[str, Any]) -> Settings:
+    """Decode the settings in a message of the agent."""
+    return convert(settings, Settings)
+
+
+class Damaged(Exception):
+    """The shared memory has invalid data: a task has overwritten it."""
+
+
+def ends(memory: mmap.mmap, before: int, filled: int, most: int) -> list[End]:
+    """Decode the Ends between two values of FILLED, at most `most`. Raises Damaged."""
+    (first, start), (count, stop) = divmod(before, 1 << 32), divmod(filled, 1 << 32)
+    if not (0 <= count - first <= most and start <= stop <= SHARED_BYTES - ENDS_AT):
+        raise Damaged(f"it has {count} outcomes in {stop} bytes, after {first} in {start}")
+    try:
+        return _decode_ends(_ARRAY.pack(0xDD, count - first) + memory[ENDS_AT + start : ENDS_AT + stop])
+    except (ValueError, RecursionError) as error:
+        raise Damaged(str(error)) from None
+
+
+def serve(fd: int, memory_fd: int, settings: Settings) -> None:
+    """Run batches from the socket `fd` until it is closed, and exit.
+
+    A short job spends most of its CPU time on copying the pages that this new process writes to, and Python writes
+    to each object that it uses. So the start uses few modules, and `warm_up` copies pages before a job arrives."""
+    memory = mmap.mmap(memory_fd, SHARED_BYTES)
+    os.close(memory_fd)
+    faulthandler.enable(file=2)  # a task that crashes leaves a traceback in its log
+    worker = Worker(fd, memory, settings)
+    worker.preload()
+    waiting = select.poll()
+    waiting.register(fd, select.POLLIN)
+    if not waiting.poll(0):
+        warm_up()
+    while not worker.stopped and (body := worker.receive()):
+        worker.run(_decode_batch(body))
+    exit_process(join_threads=not worker.stopped)
+
+
+def warm_up() -> None:
+    """Run the code that the first task needs."""
+    _decode_batch(_EXAMPLE)
+    with suppress(CannotRun):  # the user of tasks may not read the files of tiflow
+        functions.warm_up()
+    meter = Meter()
+    meter.begin()
+    _encode(End(b"", 0, "", False, False, *meter.read()))
+    resident_bytes()
+
+
+_EXAMPLE = _encode(Batch(1, 1, GroupSpec(name="main", work=Python(function="a:b"), count=1), 0, 1, 1, ()))
+
+
+class Worker:
+    def __init__(self, fd: int, memory: mmap.mmap, settings: Settings) -> None:
+        self._settings = settings
+        self._work_dir: WorkDirectory | SentDirectory | None = None  #: created for the first batch
+        self._paths: dict[str, str] = {}  #: see `task_paths`
+        self._sent: SentDirectory | None = None  #: the same, if the job has sent files
+        self._meter = Meter()
+        self._tasks = 0
+        self._rss_before = 0  #: resident memory after the first batch, in bytes
+        self._fd = fd  #: socket to the agent; -1 in children of tasks
+        self._stream = open(fd, "rb", closefd=False)  # noqa: SIM115
+        self._memory = memory
+        self._words = memoryview(memory)[:ENDS_AT].cast("Q")
+        self._keeper = settings.keeper(settings.box)
+        self._functions = Functions(self)
+        self._streams = Streams(self._words)
+        self._files = unfinished.Files()
+        #: whether a task was stopped; then the process exits, with the task's threads and children
+        self.stopped = False
+        self.unwinds = True  #: see `running.Process`
+        self._pid = os.getpid()
+        self._number = 0  #: number of the current batch
+        self._stoppable = False  #: whether a task is running
+        procs.set_handler(signal.SIGTERM, self._on_sigterm)
+        self._masks = threading.local()  #: signal masks of forking threads
+        os.register_at_fork(
+            before=self._block_sigterm, after_in_child=self._detach_child, after_in_parent=self._restore_sigterm
+        )
+
+    def _block_sigterm(self) -> None:
+        """Block SIGTERM during a fork: the child would run our handler and lose the signal."""
+        self._masks.before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def _restore_sigterm(self) -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._masks.before)
+
+    def _detach_child(self) -> None:
+        """Detach a child process that a task has forked: it must not read batches or keep the socket open, and
+        SIGTERM must end it. The number of the descriptor is forgotten: further children may reuse it."""
+        if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        self._restore_sigterm()
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            os.close(fd)
+
+    def receive(self) -> bytes:
+        """Return the next message of the agent; b"": there are no more."""
+        head = self._stream.read(LENGTH.size)
+        size = LENGTH.unpack(head)[0] if len(head) == LENGTH.size else 0
+        return body if len(body := self._stream.read(size)) == size else b""
+
+    def ask(self, request: bytes) -> bytes:
+        """See `running.Process`."""
+        if self._fd < 0:
+            raise RuntimeError("a child process of a durable job cannot take steps")
+        self._streams.flush()  # the process may not get any further
+        data = memoryview(ASK + LENGTH.pack(len(request)) + request)
+        with suppress(ConnectionError):  # the agent has died; the function must not handle that
+            while data:
+                data = data[os.write(self._fd, data) :]
+            if reply := self.receive():
+                return reply
+        return self.leave()
+
+    def leave(self, error: str = "") -> Never:
+        """See `running.Process`."""
+        self._stoppable = False
+        try:
+            if error:
+                self._streams.write_error(f"tiflow: {error}\n")
+            self._streams.flush()
+            words, run_us = self._words, (boot_ns() - self._words[STARTED_NS]) // 1_000
+            is_failed = bool(error)
+            end = _encode(End(None, run_us, cut(error), is_failed, not is_failed, *self._meter.read(), not is_failed))
+            count, size = divmod(words[FILLED], 1 << 32)
+            self._memory[ENDS_AT + size : ENDS_AT + size + len(end)] = end
+            words[FILLED] = count + 1 << 32 | size + len(end)
+            words[RECYCLE], words[DONE] = True, self._number
+            os.write(self._fd, b".")
+        finally:
+            os._exit(0)
+
+    def preload(self) -> None:
+        """Import the configured modules. Errors are logged in workers.log."""
+        for name in self._settings.preload:
+            try:
+                importlib.import_module(name)
+            except BaseException as error:  # noqa: BLE001  a module may raise anything
+                os.write(2, f"tiflow: worker.preload: {name}\n{traceback_of(error)}".encode())
+
+    def run(self, batch: Batch) -> None:
+        """Run the tasks of a batch in order, until the agent skips the rest."""
+        words, memory, streams = self._words, self._memory, self._streams
+        work_dir = self._start_batch(batch)
+        number, has_outputs, last = batch.number, bool(batch.spec.outputs), batch.stop - 1
+        is_pool = type(batch.spec.work) is Call
+        notify_ns = boot_ns() + NOTIFY_NS
+        run_task = self._run_traced_task if batch.traceparents else self._run_stoppable_task
+        at = ENDS_AT
+        for count, index in enumerate(range(batch.start, batch.stop), 1):
+            if self._sent is not None and not self._sent.is_reusable():
+                break  # a new process runs the rest
+            words[STARTED_NS] = boot_ns()
+            words[POSITION] = number << 32 | index  # before SKIP is read, for `Agent.tick`
+            if words[SKIP] >= number or at > SHARED_BYTES - END_BYTES_MAX:
+                break
+            _set_variable(b"TIFLOW_INDEX", b"%d" % index)
+            result = run_task(batch, index)
+            streams.flush()  # before the agent can read its End
+            is_intact = streams.check()
+            has_files = not is_intact or work_dir.go_back() or has_outputs
+            notify = index != last and boot_ns() >= notify_ns
+            try:
+                search = has_files or notify or index == last or count == 1
+                self._files.flush(search=search, may_have_raised=is_pool or result.result is None)
+            except OSError as error:
+                result = self._fail(result, f"a file that this task has left open cannot be written: {error}")
+            if has_files:
+                result = self._collect_files(batch, index, result)
+                if is_intact:
+                    work_dir.clear()
+            if notify or index == last:  # the usage of short tasks is measured together
+                cpu_us, memory_bytes = self._meter.read()
+                result = replace(result, cpu_us=cpu_us, memory_bytes=memory_bytes)
+            end = _encode(result)
+            start, at = at, at + len(end)
+            memory[start:at] = end
+            words[FILLED] = count << 32 | at - ENDS_AT  # last, so that the agent reads complete data only
+            if not is_intact:  # the agent reads the End when this process has exited
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(min(1 + batch.spec.grace_ms // 1_000, EXIT_S_MAX))
+                exit_process()
+            streams.prepare_next()
+            if self.stopped:
+                return  # the batch is not completed: the agent takes the rest back when this process has exited
+            if notify:
+                notify_ns = boot_ns() + NOTIFY_NS
+                os.write(self._fd, b".")
+        self._tasks += batch.stop - batch.start
+        words[RECYCLE] = self._must_recycle()
+        words[DONE] = batch.number
+        os.write(self._fd, b".")
+
+    def _must_recycle(self) -> bool:
+        if 0 < self._settings.tasks_max <= self._tasks or (self._sent is not None and not self._sent.is_reusable()):
+            return True
+        if not self._settings.growth_bytes_max:
+            return False
+        rss = resident_bytes()
+        self._rss_before = self._rss_before or rss
+        return rss - self._rss_before > self._settings.growth_bytes_max
+
+    def _start_batch(self, batch: Batch) -> WorkDirectory | SentDirectory:
+        self._number, running.group, running.failures = batch.number, batch.spec, batch.failures
+        procs.set_handler(signal.SIGTERM, self._on_sigterm)  # an earlier task may have replaced the handler
+        if self._work_dir is None:
+            # the time limit of the first task includes this, because its directory may hang
+            self._words[STARTED_NS] = boot_ns()
+            self._words[POSITION] = batch.number << 32 | batch.start
+            if batch.spec.files is not None:
+                self._sent = SentDirectory(self._settings.work_dir, batch.spec.files.start)
+            self._work_dir = self._sent or WorkDirectory(self._settings.work_dir, batch.spec.directory)
+            if batch.spec.limits != _UNLIMITED or self._settings.lent:
+                apply_limits(batch.spec.limits, self._settings.cgroup, self._settings.lent)
+            if batch.spec.packages is not None or batch.spec.files is not None:
+                os.environ.update(batch.variables)
+                self._paths = task_paths.completed(batch.spec, self._settings.work_dir, os.environ, batch.variables)
+                os.environ.update(self._paths)  # .pth files need them
+            if batch.spec.packages is not None:
+                env_entry.enter(batch.variables["VIRTUAL_ENV"], batch.spec)
+            self._files.watch()
+        self._meter.begin()
+        for name, value in (batch.variables | self._paths if self._paths else batch.variables).items():
+            _set_variable(name.encode(), value.encode())
+        return self._work_dir
+
+    def _collect_files(self, batch: Batch, index: int, end: End) -> End:
+        """Store the output files of a task."""
+        kept = layout.new_files(self._settings.box, index, batch.attempt)
+        start, spared = (self._sent.start, self._sent.spared) if self._sent else (None, set())
+        is_pool = type(batch.spec.work) is Call
+        try:
+            for line in outputs.collect(self._settings.work_dir, batch.spec.outputs, kept, start, spared, is_pool):
+                self._streams.write_error(f"{line}\n")
+        except OSError as error:
+            return self._fail(end, f"the executor cannot store the files of this task: {error}")
+        return end
+
+    def _fail(self, end: End, text: str) -> End:
+        """Log an error after the function has ended. It fails a task that has succeeded so far."""
+        self._streams.write_error(f"tiflow: {text}\n")
+        return end if end.error or end.stopped else End(None, end.run_us, cut(text))
+
+    def _on_sigterm(self, signum: int, frame: object) -> None:
+        if os.getpid() != self._pid:  # a child process of the task: use the default action
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            os.kill(os.getpid(), signal.SIGTERM)
+        elif self._stoppable and not self.stopped and self._words[STOP] >= self._number:
+            self.stopped = True
+            if not self.unwinds:
+                self.leave()
+            raise TaskStopped
+        # else the signal is late, or a supervisor has signaled all processes of a service: ignore it
+
+    def _run_traced_task(self, batch: Batch, index: int) -> End:
+        if index not in batch.traceparents or "TRACEPARENT" in os.environ:
+            return self._run_stoppable_task(batch, index)
+        os.environ["TRACEPARENT"] = batch.traceparents[index]
+        end = self._run_stoppable_task(batch, index)
+        os.environ.pop("TRACEPARENT", None)
+        return end
+
+    def _run_stoppable_task(self, batch: Batch, index: int) -> End:
+        run_us = 0
+        try:
+            self._stoppable = True
+            if self._words[STOP] >= batch.number:  # SIGTERM arrived just before
+                self.stopped = True
+                raise TaskStopped
+            end = self._run_task(batch, index)
+            self._stoppable = False
+            run_us = end.run_us
+        except TaskStopped:  # raised outside of the task's function; inside, `_run_task` catches it
+            self._stoppable = False
+        # also if the function has ignored the exception: its return value does not count
+        return End(None, run_us, stopped=True) if self.stopped else end
+
+    def _run_task(self, batch: Batch, index: int) -> End:
+        started_ns = time.monotonic_ns()
+        try:
+            if self._sent is not None:
+                self._sent.begin(batch, index)
+            function, arguments = self._functions.find(batch, index)
+            if self._fd < 0:  # a child that an import or an initializer has forked
+                exit_process()
+            if self._sent is not None:
+                self._sent.keep_imports()
+            started_ns = time.monotonic_ns()  # without the import time, which the next tasks do not have
+            older = unfinished.threads.copy()
+            try:
+                value = function(*arguments)
+            except SystemExit as error:
+                self.stopped = self._words[STOP] >= batch.number  # the task's own handler of SIGTERM may exit
+                if self.stopped or exit_code(error) or isinstance(error, TaskStopped):
+                    raise
+                value = _NONE
+            if len(unfinished.threads) > 1 and unfinished.threads != older:
+                self._join_threads(batch, older.values())
+            result: Result = value
+            if len(value) > RESULT_INLINE_BYTES_MAX:
+                result = self._keeper.keep(batch.job_uid, batch.spec.name, index, batch.attempt, value)
+            return End(result, (time.monotonic_ns() - started_ns) // 1_000)
+        except BaseException as error:  # noqa: BLE001  also SystemExit: it must not end the worker process
+            if self._fd < 0:
+                exit_process(error.__context__ if isinstance(error, CannotRun) else error)
+            if isinstance(error, CannotRun | ResultTooLarge):
+                return End(None, 0, cut(batch.mask(str(error))), final=True)
+            if isinstance(error, TryAgain):  # without a traceback, which would appear in the client's terminal
+                return End(None, (time.monotonic_ns() - started_ns) // 1_000, cut(batch.mask(str(error))))
+            remedy = hints.add_note(error)
+            if not (self.stopped and type(batch.spec.work) is Call):  # it would appear in the client's terminal
+                self._streams.write_error(traceback_of(error))
+            run_us = (time.monotonic_ns() - started_ns) // 1_000
+            return End(None, run_us, cut(batch.mask(describe_with(error, remedy))))
+
+    def _join_threads(self, batch: Batch, older: Collection[threading.Thread]) -> None:
+        wait_s = batch.spec.grace_ms / 1e3
+        if batch.spec.timeout_ms:  # the wait must not cause a timeout
+            wait_s = min(wait_s, (batch.spec.timeout_ms / 1e3 - (boot_ns() - self._words[STARTED_NS]) / 1e9) / 2)
+        if names := unfinished.join_threads(older, wait_s):
+            self._streams.write_error(
+                f"tiflow: the task has ended, but its threads still run and may be killed: {cut(', '.join(names))};"
+                " join them, make them daemons, or raise `grace`\n"
+            )

@@ -1,0 +1,126 @@
+"""Limits, resource usage and the working directory of a worker process."""
+
+import contextlib
+import os
+import resource
+import time
+
+from msgspec.structs import asdict
+
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.cgroups import Cgroups, limit_lent
+from tiflow.exec.linux.trees import make_work_dir, make_writable, remove_tree
+from tiflow.spec.model import Limits
+
+_MTIME_NS = 50_000_000  #: upper bound of the resolution of modification times
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+def resident_bytes() -> int:
+    """Return the resident memory of this process."""
+    return int(procs.read("/proc/self/statm").split()[1]) * _PAGE_BYTES
+
+
+def apply_limits(limits: Limits, cgroup: str, lent: tuple[int, ...]) -> None:
+    """Limit this process and its future children permanently. `cgroup`: path of a cgroup to create for the memory
+    limit. `lent`: instead, see `Cgroups.lend`. Without both, the limit applies to each process."""
+    bounded = limit_lent(lent, limits.memory_bytes)
+    if limits.memory_bytes and cgroup:
+        directory, token = os.path.split(cgroup)
+        bounded = Cgroups(directory, memory=True).enter(token, limits.memory_bytes)
+    procs.limit(asdict(limits), memory=not bounded)
+
+
+class WorkDirectory:
+    """The directory in which tasks start: `named`, if it exists on this machine, otherwise the worker process's `own`
+    directory, which is emptied after each task."""
+
+    def __init__(self, own: str, named: str) -> None:
+        self.path = own
+        self._named = -1
+        self._fd = -1
+        self._empty_since_ns = -1  #: modification time at which the directory was certainly empty; -1: unknown
+        if named:
+            with contextlib.suppress(OSError):
+                os.chdir(named)
+                self._named = os.open(".", os.O_PATH | os.O_CLOEXEC)
+                return
+        self._open()
+
+    def go_back(self) -> bool:
+        """Return to the directory after a task. Return whether `clear` must be called. An unchanged modification time
+        avoids listing the directory, which would slow down short tasks."""
+        if self._named >= 0:
+            os.fchdir(self._named)
+            return False
+        here = os.stat(".")
+        if here.st_mtime_ns == self._empty_since_ns and here.st_ino == self._inode and here.st_nlink:
+            return False
+        os.fchdir(self._fd)
+        if not os.fstat(self._fd).st_nlink:  # the task removed it
+            os.close(self._fd)
+            self._open()
+        return not self._is_empty()
+
+    def clear(self) -> None:
+        """Remove all files in the worker process's own directory."""
+        for name in os.listdir(self._fd):
+            remove(f"{self.path}/{name}")
+        self._is_empty()
+
+    def _is_empty(self) -> bool:
+        modified_ns = os.fstat(self._fd).st_mtime_ns
+        is_old = time.time_ns() - modified_ns > _MTIME_NS  # else a new file may not change the modification time
+        empty = not os.listdir(self._fd)
+        self._empty_since_ns = modified_ns if is_old and empty else -1
+        return empty
+
+    def _open(self) -> None:
+        make_work_dir(self.path)
+        self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._inode = os.fstat(self._fd).st_ino
+        os.fchdir(self._fd)
+
+
+def remove(path: str) -> None:
+    """Remove a file or a directory tree, as far as possible."""
+    make_writable(os.path.dirname(path))
+    with contextlib.suppress(OSError):
+        if os.path.isdir(path) and not os.path.islink(path):
+            remove_tree(path)
+        else:
+            os.unlink(path)
+
+
+class Meter:
+    """Measures CPU time and peak memory of this process and of the children that it has waited for."""
+
+    def __init__(self) -> None:
+        self._cpu_us = self._cpu()
+        self._largest_child = 0  #: peak memory of the largest child so far, in bytes
+
+    def begin(self) -> None:
+        """Start the measurement of a batch."""
+        self._cpu_us = self._cpu()
+        with contextlib.suppress(OSError):
+            fd = os.open("/proc/self/clear_refs", os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                os.write(fd, b"5")  # resets the peak of resident memory; see proc(5)
+            finally:
+                os.close(fd)
+
+    def read(self) -> tuple[int, int]:
+        """Return the CPU time (us) since the last call, and the peak memory (bytes) since `begin`."""
+        cpu_us = self._cpu()
+        used_us, self._cpu_us = cpu_us - self._cpu_us, cpu_us
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+        child = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss << 10
+        if child > self._largest_child:  # else it may be a child of an earlier batch
+            self._largest_child = child
+            peak = max(peak, child)
+        return used_us, peak
+
+    @staticmethod
+    def _cpu() -> int:
+        children = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return time.process_time_ns() // 1_000 + int((children.ru_utime + children.ru_stime) * 1e6)

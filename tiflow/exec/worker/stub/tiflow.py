@@ -1,0 +1,19 @@
+"""Replaces tiflow in the Python programs that a task with `env` starts. This directory is their PYTHONPATH."""
+
+import os
+import sys
+from importlib import import_module
+
+_stub = os.path.dirname(os.path.abspath(__file__))
+_python, *_own_path = os.environ.get("TIFLOW_OWN_PATH", "").split(":")
+_fits = _python == "{}.{}".format(*sys.version_info)
+_path, _modules = sys.path[:], dict(sys.modules)
+
+del sys.modules["tiflow"]
+sys.path[:] = _own_path if _fits else [one for one in _path if os.path.abspath(one) != _stub]
+try:
+    import_module("tiflow")
+    if _fits:
+        import_module("tiflow.exec.worker.env_imports").load_beside(_modules, _own_path)
+finally:
+    sys.path[:] = _path

@@ -1,0 +1,205 @@
+"""The service for attempts and failures. It asks executors for their measurements, and passes
+requests on to running members."""
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+
+import grpc
+from msgspec import msgpack
+
+from tiflow.daemon.offload import offload
+from tiflow.daemon.pacing import next_turn
+from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.master.api.item_pages import Pages
+from tiflow.master.api.job_list import LIST_MAX
+from tiflow.master.api.jobs import Service
+from tiflow.master.api.task_list import list_tasks
+from tiflow.master.auth.redaction import shown_tasks
+from tiflow.master.views import attempts as views
+from tiflow.master.views.error_groups import job_errors
+from tiflow.master.views.jobs import check_task
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import EXPECTED_UID
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.security.principal import Caller
+from tiflow.spec.attempts import ATTEMPTS_MAX, Attempt, JobErrors, PlacedTask, TaskAttempts, Timeline
+from tiflow.spec.views import MemberReply, TaskInfo
+from tiflow.web.members import ask_member, route_to_member
+
+ASK_S = 3.0  #: for all executors together
+CALLS_MAX = 32  #: concurrent calls of one request
+
+_decode = msgpack.Decoder(list[Attempt]).decode
+
+
+class AttemptService:
+    def __init__(self, service: Service, channels: Channels, cluster_id: Callable[[], str], pages: Pages) -> None:
+        self._pages = pages
+        self._service = service
+        self._channels = channels
+        self._cluster_id = cluster_id
+
+    async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
+        state, job = await self._find(request.id)
+        self._service.record_wait(request.waiter, job.uid)
+        page = await list_tasks(state, job, request, self._service.state.executors)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        if not (ended := [task for task in page if views.has_run(task)]):
+            return page
+        names = {task.executor for task in ended}
+        names = names - {""} | self._candidates(job) if "" in names else names
+        measured, missing = await self._ask(job, names, await offload(lambda: _request(ended)))
+        return await offload(lambda: views.with_measurements(page, measured, missing))
+
+    async def get_attempts(self, request: api.GetAttempts, caller: Caller) -> TaskAttempts:
+        state, job = await self._find(request.id)
+        check_task(state, job, request.group, request.index)
+        copy, one_task = (
+            self._copy(state, job, job.result_rows),
+            api.ListTasks(job.id, request.group, request.index, 1),
+        )
+        page = await list_tasks(state, job, one_task, copy.executors)
+        page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
+        known = await offload(lambda: views.replicated(copy, job, (request.group, request.index)))
+        names = {one.executor for one in known if one.ended_at_ms}
+        if _lacks_steps(copy, job) and not any(one.attempt == 1 for one in known):
+            names |= self._candidates(job)
+        measured, missing = await self._ask(job, names, _request(page))
+        (task,) = await offload(lambda: views.with_measurements(page, measured, missing))
+        attempts = await offload(lambda: views.of_task(known, measured))
+        return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
+
+    async def get_timeline(self, request: api.GetTimeline, caller: Caller) -> Timeline:
+        state, job = await self._find(request.id)
+        copy = self._copy(state, job, job.result_rows)
+        from_ms, to_ms, limit = request.from_ms, request.to_ms or 1 << 53, request.limit
+        known = await offload(lambda: views.replicated(copy, job))
+        names = {one.executor for one in known} | (self._candidates(job) if _lacks_steps(copy, job) else set())
+        share = 2 * limit // max(1, len(names))  # twice, because executors do not run equal numbers of tasks
+        measured, missing = await self._ask(job, names, pb.AttemptsRequest(from_ms=from_ms, to_ms=to_ms, limit=share))
+        within = (one for one in known if views.begin_ms(one) <= to_ms and (one.ended_at_ms or to_ms) >= from_ms)
+        bars = await offload(lambda: views.bars(list(within), measured, limit))
+        return Timeline(tuple(bars[:limit]), len(bars[limit:]), missing)
+
+    async def get_errors(self, request: api.GetErrors, caller: Caller) -> JobErrors:
+        state, job = await self._find(request.id)
+        has_failed = any(group.failed for group in state.groups_of(job))
+        return await offload(partial(job_errors, self._copy(state, job, 0 if has_failed else job.result_rows), job))
+
+    async def read_member(self, request: api.ReadMember, caller: Caller) -> MemberReply:
+        return await self._ask_member(request, pb.AskMemberRequest(method="GET"))
+
+    async def post_to_member(self, request: api.PostToMember, caller: Caller) -> MemberReply:
+        headers = {"content-type": "application/json"}
+        return await self._ask_member(request, pb.AskMemberRequest(method="POST", headers=headers, body=request.body))
+
+    async def _ask_member(
+        self, request: api.ReadMember | api.PostToMember, message: pb.AskMemberRequest
+    ) -> MemberReply:
+        state, job = await self._find(request.id)
+        if not job.spec.framework:
+            raise FailedPrecondition(f"job {job.id} has no job master; only long-running jobs answer requests")
+        path, _, message.query = request.path.removeprefix("/").partition("?")
+        try:
+            reply = await ask_member(self._channels, route_to_member(state, job.id, path, message), message)
+        except Unavailable as error:  # which would mean to the client that no master answers
+            raise FailedPrecondition(f"{error}; see `tiflow job get {job.id}`") from None
+        return MemberReply(reply.status or 200, reply.body)
+
+    async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
+        state, name = await self._service.read(), request.name
+        if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
+            raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
+        placements = list(state.placements_on(state.names[name])) if name in state.names else []
+        placements = [one for one in placements if caller.principal.sees(state.jobs[one.job_id].spec.project)]
+
+        def tasks() -> Iterator[PlacedTask]:
+            for one in sorted(placements, key=lambda one: one.id):
+                for index in (index for run in runs(one.left, one.start) for index in range(*run)):
+                    if (one.id, index) >= request.start:
+                        kind = "running" if one.started >> (index - one.start) & 1 else "placed"
+                        yield PlacedTask(one.job_id, one.group, index, one.attempt, kind, one.placed_at_ms, one.id)
+
+        return await offload(lambda: list(islice(tasks(), min(request.limit, LIST_MAX))))
+
+    async def _find(self, job_id: str) -> tuple[State, Job]:
+        return await self._service.find(await self._service.read(), job_id)
+
+    def _copy(self, state: State, job: Job, from_row: int) -> State:
+        copy, current = state.copy_of(job, from_row), self._service.state
+        copy.executors, copy.limits = current.executors.copy(), current.limits  # an archived job has neither
+        return copy
+
+    def _candidates(self, job: Job) -> set[str]:
+        """Return the names of all executors that may have run tasks of a job."""
+        executors = self._service.state.executors.values()
+        return {one.name for one in executors if one.alive or one.ended_at_ms >= job.submitted_at_ms}
+
+    async def _ask(
+        self, job: Job, names: set[str], query: pb.AttemptsRequest
+    ) -> tuple[list[Attempt], dict[str, str]]:
+        """Return the attempts that executors have recorded, and for each of the others why it has not answered."""
+        left, answers, loop = sorted(names), dict[str, bytes](), asyncio.get_running_loop()
+        missing, until_s = {name: f"executor {name} was not asked in time" for name in left}, loop.time() + ASK_S
+
+        async def ask() -> None:
+            while left and loop.time() < until_s:
+                name = left.pop()
+                await next_turn()
+                if name not in (state := self._service.state).names:
+                    missing[name] = f"executor {name} is gone"
+                    continue
+                address = state.executors[state.names[name]].address
+                request = pb.AttemptsRequest(cluster_id=self._cluster_id(), job_uid=job.uid, executor=name)
+                request.MergeFrom(query)
+                try:
+                    reply = await self._channels.executor(address).Attempts(
+                        request, timeout=until_s - loop.time(), metadata=((EXPECTED_UID, state.names[name].encode()),)
+                    )
+                    answers[name] = reply.data
+                except grpc.RpcError as error:
+                    is_old = error.code() is grpc.StatusCode.UNIMPLEMENTED
+                    why = "has an older release" if is_old else f"does not answer at {address} ({error.code().name})"
+                    missing[name] = f"executor {name} {why}"
+
+        def decode() -> list[Attempt]:
+            found = []
+            for name, data in answers.items():
+                try:
+                    found += _checked(data)
+                    del missing[name]
+                except (ValueError, RecursionError) as error:
+                    missing[name] = f"executor {name} has sent an invalid answer: {error}"
+            return found
+
+        await asyncio.gather(*(ask() for _ in left[:CALLS_MAX]))
+        return await offload(decode), missing
+
+
+def _checked(data: bytes) -> list[Attempt]:
+    found = _decode(data)
+    if len(found) > ATTEMPTS_MAX or any(one.group and one.tasks > ATTEMPTS_MAX for one in found):
+        raise ValueError("it is too large")
+    if any(views.begin_ms(one) < 0 for one in found):
+        raise ValueError("it has a negative time")
+    return found
+
+
+def _lacks_steps(state: State, job: Job) -> bool:
+    return bool(state.stories[job.uid].omitted if job.uid in state.stories else job.started_at_ms)
+
+
+def _request(tasks: Sequence[TaskInfo]) -> pb.AttemptsRequest:
+    ranges: list[pb.GroupRange] = []
+    for task in tasks:
+        if ranges and (ranges[-1].group, ranges[-1].stop) == (task.group, task.index):
+            ranges[-1].stop += 1
+        else:
+            ranges.append(pb.GroupRange(group=task.group, start=task.index, stop=task.index + 1))
+    return pb.AttemptsRequest(tasks=ranges)

@@ -1,0 +1,289 @@
+"""Checks and dispatches client requests: handled here if this master is the leader, otherwise forwarded to it."""
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+import grpc
+import structlog
+from msgspec.structs import replace
+
+from tiflow.daemon.offload import INLINE_BYTES_MAX, current_caller, offload
+from tiflow.daemon.pacing import next_turn
+from tiflow.errors import (
+    Internal,
+    InvalidArgument,
+    NotLeader,
+    OutcomeUnknown,
+    PermissionDenied,
+    Throttled,
+    TiflowError,
+    Unauthenticated,
+    Unavailable,
+)
+from tiflow.master.auth.authorization import (
+    check_placed,
+    check_projects,
+    check_relayed,
+    subject_of,
+    with_allowed_waiter,
+)
+from tiflow.master.auth.gate import Gate
+from tiflow.master.auth.rate_limits import Allowance, Limits
+from tiflow.master.context import StateReader, current_principal, reads_stale
+from tiflow.rpc.api import (
+    METHODS,
+    STALE_READS,
+    CloneJob,
+    CreateSchedule,
+    DeleteSchedule,
+    PauseSchedule,
+    ReadExecutor,
+    RenewClient,
+    Request,
+    ResumeSchedule,
+    StartJob,
+    UpdateSchedule,
+    check_request_size,
+    decode_reply,
+    decode_request,
+    encode,
+    encode_request,
+)
+from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
+from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.rpc.to_peers import Channels, Metadata
+from tiflow.security import rights
+from tiflow.security.audit import UNKNOWN
+from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
+from tiflow.spec.counting import has_more_values
+from tiflow.web.route import Subscribe
+
+FORWARD_TIMEOUT_S = 15.0
+STREAM_REQUEST_BYTES_MAX = 32 << 10
+INLINE_VALUES_MAX = 2_000  #: a request with more values is counted and decoded in a thread
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+
+class Api:
+    """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
+    case: `cancel_job(request, caller)`."""
+
+    subscribe: Subscribe
+
+    def __init__(
+        self, name: str, reader: StateReader, channels: Channels, gate: Gate, limits: Limits, *services: object
+    ) -> None:
+        self.own = Caller(Principal(MASTER, name))  #: this master as a caller
+        self.limits = limits
+        self._reader = reader
+        self._gate, self._audit = gate, gate.audit
+        self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._channels = channels
+        self._handlers: dict[type[Request[Any]], Callable[..., Any]] = {
+            kind: next(getattr(service, method) for service in services if hasattr(service, method))
+            for kind, method in ((kind, method_name(kind)) for kind in METHODS.values())
+        }
+
+    async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
+        """Return the encoded answer to an encoded request. Raises TiflowError."""
+        # a pool must keep its lease while its other calls wait
+        allowance = await self._admit(kind, data, caller, waits=kind is not RenewClient)
+        try:
+            try:
+                reply: bytes = await _guarded(kind, lambda: self._answer_here(kind, data, caller))
+                return reply
+            except NotLeader as error:
+                leader = _address(error, caller)
+            return await self._channels.forward(
+                leader, kind, data, timeout_s=FORWARD_TIMEOUT_S, metadata=on_behalf(self.own.name, caller)
+            )
+        except grpc.RpcError as failure:
+            raise _forward_error(failure, leader, kind) from None
+        finally:
+            if allowance is not None:
+                allowance.leave(len(data))
+
+    async def _admit(
+        self, kind: type[Request[Any]], data: bytes, caller: Caller, *, waits: bool = True
+    ) -> Allowance | None:
+        """Check what is known before the request is decoded, and wait for the turn of its caller."""
+        principal = caller.principal
+        current_caller.set(principal.name)
+        current_principal.set(principal)
+        if caller.accepts_stale:
+            reads_stale.set(kind in STALE_READS)
+        try:
+            right = rights.check(principal, kind.__name__)
+            check_request_size(kind, data)
+            if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
+                return None
+            allowance = self.limits.of(principal)
+            if turn := allowance.enter(len(data), submits=right.submits):
+                await turn
+                try:
+                    self._gate.authenticator.check(principal)  # it may have been revoked while it waited
+                except Unauthenticated:
+                    allowance.leave(len(data))
+                    raise
+            return allowance
+        except (PermissionDenied, Throttled, Unauthenticated) as error:
+            self._audit.record(principal, caller.peer, kind.__name__, error.code)
+            raise
+
+    async def _answer_here(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
+        self._check_leader(kind)
+        request = await _decode(kind, data)
+        if isinstance(request, (CreateSchedule, UpdateSchedule, PauseSchedule, ResumeSchedule, DeleteSchedule)):
+            # the name must not pass to another project between the check and the command, and an update must not
+            # undo a change that was made after it has read the schedule
+            async with self._schedules.setdefault(request.name, asyncio.Lock()):
+                return encode(await self._handle(request, caller))
+        return encode(await self._handle(request, caller))
+
+    async def _handle(self, request: Request[Any], caller: Caller) -> Any:
+        """Check the object of a request, and return the reply or the stream of replies."""
+        kind, principal, outcome = type(request), caller.principal, UNKNOWN
+        right, reply = rights.RIGHTS[kind.__name__], None
+        about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
+        try:
+            if type(request) is ReadExecutor:
+                await check_relayed(self._reader, principal, request)
+            elif principal.projects:
+                request, uid = await check_projects(
+                    self._reader, principal, right, request, self.limits.project_share
+                )
+                caller = replace(caller, job_uid=uid)
+                if right.spec and about:  # it may have got the default project of the caller
+                    about = subject_of(self._reader.state, right, request)
+            elif principal.kind == EXECUTOR and right.uid:
+                check_placed(self._reader.state, principal, request)
+            reply = self._handlers[kind](with_allowed_waiter(self._reader.state, principal, request), caller)
+            reply, outcome = reply if kind.streams else await reply, "OK"
+            return reply
+        except TiflowError as error:
+            outcome = UNKNOWN if isinstance(error, OutcomeUnknown) else error.code
+            raise
+        finally:
+            is_routine = principal.kind == MASTER and not right.role
+            if (about and not is_routine) or outcome == PermissionDenied.code:
+                subject, project = about or subject_of(self._reader.state, right, request)
+                project = getattr(reply, "project", project)  # also of an archived job
+                if isinstance(request, CloneJob | StartJob) and outcome != PermissionDenied.code:
+                    subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
+                if getattr(request, "dry_run", False):
+                    subject += " (dry run)"
+                repeats = kind.reads or right.repeats
+                self._audit.record(principal, caller.peer, kind.__name__, outcome, subject, project, repeats=repeats)
+
+    async def answers(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> AsyncGenerator[bytes, None]:
+        """Yield the encoded answers of a streaming method. See `answer`."""
+        if len(data) > STREAM_REQUEST_BYTES_MAX:
+            raise InvalidArgument(
+                f"{kind.__name__}: must have at most {STREAM_REQUEST_BYTES_MAX} bytes, got {len(data)}"
+            )
+        if (allowance := await self._admit(kind, data, caller)) is not None:
+            allowance.leave(len(data))  # open streams have a limit of their own
+        parts: AsyncGenerator[Any, None] | None = None
+
+        async def work() -> bytes | None:
+            nonlocal parts
+            if parts is None:
+                self._check_leader(kind)
+                parts = await self._handle(await _decode(kind, data), caller)
+            part = await anext(parts, None)
+            return None if part is None else encode(part)
+
+        try:
+            while (answer := await _guarded(kind, work)) is not None:
+                yield answer
+            return
+        except NotLeader as error:
+            leader = _address(error, caller)
+        finally:
+            if parts is not None:
+                await parts.aclose()
+        call: Any = self._channels.forward_stream(leader, kind, data, metadata=on_behalf(self.own.name, caller))
+        try:
+            async for part in call:
+                yield part
+        except grpc.RpcError as failure:
+            raise _forward_error(failure, leader, kind) from None
+        finally:
+            call.cancel()  # otherwise the leader continues until a garbage collection
+
+    # ---- for the REST API: `web.route.Master`
+
+    async def ask(self, request: Request[T], by: Caller) -> T:
+        kind = type(request)
+        return decode_reply(
+            kind, await self.answer(kind, encode_request(request), replace(by, timeout_s=FORWARD_TIMEOUT_S))
+        )
+
+    async def stream(self, request: Request[T], by: Caller) -> AsyncGenerator[T, None]:
+        async with aclosing(self.answers(type(request), encode_request(request), by)) as parts:
+            async for part in parts:
+                yield decode_reply(type(request), part)
+
+    def allow_stale(self, allowed: bool) -> None:
+        reads_stale.set(allowed)
+
+    async def compute(self, work: Callable[[], T], by: Caller | None) -> T:
+        current_caller.set(by.name if by else "")
+        return await offload(work)
+
+    async def next_turn(self) -> None:
+        await next_turn()
+
+    def _check_leader(self, kind: type[Request[Any]]) -> None:
+        """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""
+        if not kind.anywhere:
+            _ = self._reader.reading_leader
+
+
+def on_behalf(master: str, caller: Caller) -> Metadata:
+    """Return the metadata with which a master forwards a call. Older leaders read only the name."""
+    return (FORWARDED, master), (USER, caller.name.encode()), (ON_BEHALF, encode((caller.principal, caller.peer)))
+
+
+def method_name(kind: type[Request[Any]]) -> str:
+    """Convert the name of a request to that of its method: CancelJob → cancel_job."""
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", kind.__name__).lower()
+
+
+async def _decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:
+    if len(data) > INLINE_BYTES_MAX and has_more_values(data, INLINE_VALUES_MAX):
+        return await offload(lambda: decode_request(kind, data))
+    return decode_request(kind, data)
+
+
+async def _guarded(kind: type[Request[Any]], work: Callable[[], Awaitable[Any]]) -> Any:
+    """Run `work`. An exception that is not a TiflowError is a bug: it fails only this request."""
+    try:
+        return await work()
+    except TiflowError:
+        raise
+    except Exception as bug:
+        log.exception("request_failed", throttle=(kind, type(bug)), method=kind.__name__)
+        raise Internal(f"{type(bug).__name__}: {bug}; see the master's log") from bug
+
+
+def _address(error: NotLeader, caller: Caller) -> str:
+    """Return the leader's address. Raise the error if it is unknown or the request was already forwarded."""
+    if error.leader is None or caller.forwarded:
+        raise error
+    return error.leader
+
+
+def _forward_error(failure: grpc.RpcError, leader: str, kind: type[Request[Any]]) -> TiflowError:
+    """Convert an error of a forwarded request. If the leader did not answer, the message says so."""
+    error = from_rpc_error(failure, write=not kind.reads)
+    if is_ours(failure) or not isinstance(error, Unavailable | OutcomeUnknown):
+        return error
+    text = f"the leader {leader} does not answer; a majority of the masters must be running to elect a new one"
+    return Unavailable(text) if kind.reads else OutcomeUnknown(text)

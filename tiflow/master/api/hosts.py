@@ -1,0 +1,128 @@
+"""Collects what masters and executors know about their machines. Any master does so, also without a leader."""
+
+import asyncio
+import heapq
+import time
+from typing import Any
+
+import grpc
+from google.protobuf.message import DecodeError
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.config.master import MasterConfig
+from tiflow.daemon.log import recent_lines
+from tiflow.daemon.pacing import next_turn
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import EXPECTED_UID
+from tiflow.rpc.host import host_info
+from tiflow.rpc.status import from_rpc_error
+from tiflow.rpc.to_masters import OPTIONS
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.model import Executor
+from tiflow.security.principal import Caller
+from tiflow.security.tls import Credentials, Tls, open_aio_channel
+from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
+from tiflow.spec.masking import masked_settings
+
+ANSWER_S = 2.0
+CONNECTIONS_MAX = api.HOSTS_PER_PAGE  #: to executors, for all callers together
+REUSE_S = 30.0  #: of the answers in a large cluster, because each costs 2 ms of CPU with TLS
+REPLY_BYTES_MAX = 1 << 20
+FACTS_BYTES_MAX = 4 << 10  #: without settings, so that one executor cannot make a page too large
+_OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_receive_message_length": REPLY_BYTES_MAX}).items())
+
+
+class HostService:
+    def __init__(
+        self, config: MasterConfig, raft: RaftNode, machine: Machine, channels: Channels, credentials: Credentials
+    ) -> None:
+        self._config = config
+        self._raft = raft
+        self._machine = machine
+        self._channels = channels
+        self._credentials = credentials
+        self._masters = config.raft.peers or (config.advertise_addr,)
+        self._connections = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor
+        self._reused_until_s = 0.0
+
+    async def inspect_master(self, request: api.InspectMaster, caller: Caller) -> HostInfo:
+        return await self._ask_master(request) or self._own()
+
+    async def report_master(self, request: api.ReportMaster, caller: Caller) -> HostInfo:
+        return await self._ask_master(request) or replace(
+            self._own(), settings=masked_settings(self._config), log=recent_lines().decode(errors="replace")
+        )
+
+    async def inspect_executors(self, request: api.InspectExecutors, caller: Caller) -> list[HostInfo]:
+        state = self._machine.state
+        names = heapq.nsmallest(api.HOSTS_PER_PAGE, (name for name in state.names if name > request.after))
+        if len(state.names) <= api.HOSTS_PER_PAGE or time.monotonic() > self._reused_until_s:
+            self._answers, self._reused_until_s = {}, time.monotonic() + REUSE_S
+        answers = self._answers
+
+        async def ask(executor: Executor) -> HostInfo:
+            if executor.uid not in answers:
+                answers[executor.uid] = await self._ask_executor(executor)
+            return answers[executor.uid]
+
+        return await asyncio.gather(*(ask(state.executors[state.names[name]]) for name in names))
+
+    async def report_executor(self, request: api.ReportExecutor, caller: Caller) -> HostInfo:
+        state, name = self._machine.state, request.name
+        if name in state.names:
+            return await self._ask_executor(state.executors[state.names[name]], in_full=True)
+        for gone in (state.executors[uid] for uid in reversed(state.executors)):
+            if gone.name == name:
+                raise FailedPrecondition(f"executor {name} is gone; read the log on its machine, {gone.address}")
+        raise NotFound(f"executor {name[:128]} not found; `tiflow executor list` lists the executors")
+
+    def _own(self) -> HostInfo:
+        fsync_s = self._raft.fsync_seconds.percentile(99)
+        return host_info(
+            self._credentials if isinstance(self._credentials, Tls) else None,
+            name=self._config.name,
+            address=self._config.advertise_addr,
+            fsync_ms=fsync_s and fsync_s * 1_000,
+        )
+
+    async def _ask_master(self, request: api.InspectMaster | api.ReportMaster) -> HostInfo | None:
+        """Return the answer of another master; None if the request is for this one."""
+        address = request.address
+        if address in ("", self._config.advertise_addr):
+            return None
+        if address not in self._masters:
+            raise InvalidArgument(f"address = {address[:260]}: is not a master; use {', '.join(self._masters)}")
+        try:
+            return await self._channels.ask(address, type(request)(), timeout_s=ANSWER_S)
+        except grpc.RpcError as failure:
+            return HostInfo(address, address, _why(failure))
+
+    async def _ask_executor(self, executor: Executor, *, in_full: bool = False) -> HostInfo:
+        call: dict[str, Any] = {"timeout": ANSWER_S, "metadata": ((EXPECTED_UID, executor.uid.encode()),)}
+        async with self._connections:
+            await next_turn()
+            try:
+                # its own channel, because a thousand idle ones would keep pinging
+                async with open_aio_channel(executor.address, self._credentials, _OPTIONS, to_master=False) as to:
+                    inspect = to.unary_unary("/tiflow.v1.Executor/Inspect")
+                    reply = await inspect(pb.InspectRequest(in_full=in_full).SerializeToString(), **call)
+                data = pb.Chunk.FromString(reply).data
+                if len(data) > FACTS_BYTES_MAX and not in_full:
+                    raise ValueError("too long")
+                found = msgpack.decode(data, type=HostInfo)
+            except grpc.RpcError as failure:
+                found = HostInfo(error=_why(failure))
+            except (ValueError, RecursionError, DecodeError):
+                found = HostInfo(error="its answer is invalid")
+        return replace(found, name=executor.name, address=executor.address)
+
+
+def _why(failure: grpc.RpcError) -> str:
+    error = from_rpc_error(failure, write=False)
+    return OLD_RELEASE if isinstance(error, FailedPrecondition) else str(error)[:300]

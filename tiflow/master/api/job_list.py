@@ -1,0 +1,123 @@
+"""Pages of the list of jobs, from the state and the archive."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import aclosing
+from functools import partial
+from heapq import merge
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import Unavailable
+from tiflow.master.archive.archive import Archive
+from tiflow.master.views.jobs import archived_info, job_info
+from tiflow.meta.queries import History
+from tiflow.meta.records import JobRow
+from tiflow.rpc import api
+from tiflow.sched.query.tasks import job_type
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import JOB_TERMINAL
+from tiflow.spec.job_filter import STATES, JobFilter, parse_states
+from tiflow.spec.views import JobInfo, JobPage
+
+LIST_MAX = 1_000
+LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
+QUERY_ROWS_MAX = 250
+WALKED_MAX = 5_000  #: jobs in the state that one request looks at
+SEARCHED_MAX = 20_000  #: archived jobs that one request searches for a filter that has no index there
+
+
+async def list_jobs(
+    state: State, archive: Archive | None, request: api.ListJobs, projects: tuple[str, ...] = ()
+) -> JobPage:
+    """Return the newest jobs first. With a filter or with the `projects` of a caller, a page that is not the last one
+    may be short. Raises InvalidArgument."""
+    wanted, warning = request.filter or JobFilter(), ""
+    if request.state:
+        wanted = replace(wanted, state=parse_states([request.state], "state"))
+    if projects:
+        wanted = replace(wanted, project=tuple(name for name in wanted.project or projects if name in projects))
+        if not wanted.project:
+            return JobPage((), counts=state.job_counts(projects))
+    search = _Search(state, wanted, min(request.limit or 100, LIST_MAX))
+    page = await search.in_state(request.before_uid)
+    if archive is not None and archive.has_jobs and search.ended_states:
+        try:
+            page = await search.with_archived(page, archive, request.before_uid)
+        except Unavailable as error:
+            warning = f"archived jobs are missing: {error}"
+    return JobPage(page.jobs, page.next, warning, state.job_counts(projects))
+
+
+class _Search:
+    def __init__(self, state: State, wanted: JobFilter, limit: int) -> None:
+        self._state, self._wanted, self._limit = state, wanted, limit
+        self._matches, self._states = wanted.matcher(), set(wanted.state or STATES)
+        self.ended_states = tuple(name for name in self._states if name in JOB_TERMINAL)
+
+    async def in_state(self, before_uid: int) -> JobPage:
+        return await self._first(((uid, self._current(uid)) for uid in self._uids(before_uid)), WALKED_MAX)
+
+    async def with_archived(self, page: JobPage, archive: Archive, before_uid: int) -> JobPage:
+        """Add the archived jobs that belong into a page. Raises Unavailable."""
+        wanted, size = self._wanted, min(self._limit, QUERY_ROWS_MAX)
+        indexed = self.ended_states[0] if len(self.ended_states) == 1 else ""
+        if not wanted.has_only_states or 1 < len(self.ended_states) < len(JOB_TERMINAL):
+            size = QUERY_ROWS_MAX
+            last = await archive.read(
+                partial(History.nth_uid, count=SEARCHED_MAX, state=indexed, before_uid=before_uid)
+            )
+            if last > page.next:
+                page = JobPage(tuple(job for job in page.jobs if job.uid >= last), last)
+        query = partial(History.list_jobs, limit=size, state=indexed, ended_only=True, like=wanted)
+        while rows := await archive.read(partial(query, before_uid=before_uid, after_uid=max(0, page.next - 1))):
+            known = {job.uid for job in page.jobs}  # a job may move in either direction between the reads
+            found = filter(None, (self._archived(row) for row in rows if row.uid not in known))
+            jobs = merge(page.jobs, found, key=attrgetter("uid"), reverse=True)
+            merged = await self._first((job.uid, job) for job in jobs)
+            page = JobPage(merged.jobs, merged.next or page.next)
+            before_uid = rows[-1].uid
+            if len(rows) < size or before_uid <= page.next:
+                break
+        return page
+
+    async def _first(self, jobs: Iterable[tuple[int, JobInfo | None]], walked_max: int = 0) -> JobPage:
+        """Return as many jobs as fit into a page, from uids with their job if it matches. `next` is set if the page
+        is full, or after `walked_max` uids."""
+        page: list[JobInfo] = []
+        groups = walked = 0
+        async with aclosing(in_slices(jobs)) as sliced:
+            async for uid, job in sliced:
+                walked += 1
+                if job is not None:
+                    page.append(job)
+                    groups += len(job.groups) + len(job.labels)
+                if len(page) == self._limit or groups >= LISTED_GROUPS_MAX or walked == walked_max:
+                    return JobPage(tuple(page), uid)
+        return JobPage(tuple(page), 0)
+
+    def _uids(self, before_uid: int) -> Iterator[int]:
+        """Yield the uids that the indexes have for the projects and states, the highest first."""
+        projects = tuple(set(self._wanted.project))
+        while uids := [
+            uid
+            for summary in self._state.summaries(projects)
+            for name in self._states & summary.uids.keys()
+            for uid in summary.newest(100, name, before_uid)
+        ]:
+            for before_uid in sorted(uids, reverse=True)[:100]:
+                yield before_uid
+
+    def _current(self, uid: int) -> JobInfo | None:
+        job = self._state.job_of(uid)
+        if job is None or self._state.summary.states[uid] not in self._states:
+            return None
+        matches = self._matches(job.id, job_type(job), job.spec.project, job.spec.labels, job.submitted_at_ms)
+        return job_info(self._state, job) if matches else None
+
+    def _archived(self, row: JobRow) -> JobInfo | None:
+        if row.uid in self._state.job_ids or row.uid in self._state.deleted:
+            return self._current(row.uid)
+        job = archived_info(row)
+        return job if self._matches(job.id, job.type, job.project, job.labels, job.submitted_at_ms) else None

@@ -1,0 +1,130 @@
+"""The service that signs the keys of executors. See `master.service` for the conventions."""
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import timedelta
+from fnmatch import fnmatchcase
+
+from tiflow.base.values import is_loopback
+from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
+from tiflow.master.auth.authentication import Authenticator
+from tiflow.master.auth.identity import Identity
+from tiflow.master.context import StateReader
+from tiflow.master.replica.proposer import Proposer
+from tiflow.rpc import api
+from tiflow.sched.state.commands import AdmitExecutor, RevokeCertificates, UseToken
+from tiflow.sched.state.model import Access, JoinedExecutor
+from tiflow.security.principal import EXECUTOR, JOIN, STRANGER, Caller, Principal
+from tiflow.security.tls import covers
+from tiflow.spec.rules import check_id
+
+RESOLVE_S = 1.0
+
+
+class JoinService:
+    """`hosts` are the names by which clients call masters, and `ttl_ms` is the validity of a certificate."""
+
+    def __init__(
+        self,
+        reader: StateReader,
+        proposer: Proposer,
+        identity: Identity,
+        authenticator: Authenticator,
+        hosts: Iterable[str],
+        ttl_ms: int,
+    ) -> None:
+        self._reader = reader
+        self._proposer = proposer
+        self._identity = identity
+        self._authenticator = authenticator
+        self._hosts = [host for host in hosts if not is_loopback(host)]
+        self._ttl = timedelta(milliseconds=ttl_ms)
+
+    async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
+        if request.for_executor:
+            self._identity.signer()
+        return self._identity.authority_digest()
+
+    async def issue_certificate(self, request: api.IssueCertificate, caller: Caller) -> tuple[bytes, bytes]:
+        from tiflow.security.certificates import load_public_key
+
+        authority, principal = self._identity.signer(), caller.principal
+        name = _allowed_name(principal, request.name or principal.name)
+        host = await self._allowed_host(request.host, caller.peer)
+        if await self._allowed_host(name, caller.peer) != name:  # some clients take the common name for a host
+            raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
+        access = (await self._reader.read()).access
+        self._authenticator.check(principal)  # it may have been revoked in the meantime
+        if f"{name}/{principal.proof_id}" in access.revoked_names:
+            raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
+        key = load_public_key(request.public_key)
+        # not the time: it must count as older than each revocation that is not applied yet, whatever the clocks say
+        executor = Principal(EXECUTOR, name, issued_at_ms=access.revoked_names.get(name, 0) + 1)
+        # a renewal never expires before the certificate that it replaces, even if this clock is behind
+        left_s = principal.expires_at_ms / 1_000 - time.time() if principal.kind == EXECUTOR else 0
+        certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
+        key_digest = hashlib.sha256(request.public_key).digest()
+        if principal == STRANGER:
+            self._check_not_reserved(name)
+            await self._proposer.propose(AdmitExecutor(JoinedExecutor(name, caller.peer, key_digest)))
+        elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
+            await self._proposer.propose(UseToken(principal.proof_id, key_digest))
+        if principal.role == JOIN and _belongs_to_stranger(self._reader.state.access, name, key_digest):
+            # the owner of the token takes over the name, so the stranger must not keep a certificate for it
+            leader = self._reader.leader
+            await self._proposer.propose(RevokeCertificates(name))
+            leader.orders.send_access()
+            return await self.issue_certificate(request, caller)
+        return authority.trusted(), certificate
+
+    def _check_not_reserved(self, name: str) -> None:
+        if any(one.role == JOIN and fnmatchcase(name, one.name) for one in self._authenticator.tokens.values()):
+            raise Unauthenticated(f"the name {name} is reserved by a token")
+
+    async def _allowed_host(self, host: str, peer: str) -> str:
+        """Return the host for the certificate of an executor that calls from `peer`.
+
+        Browsers and curl recognize a master by its host, so only that machine gets a certificate for it. An executor
+        on another machine cannot be reached there anyway, and gets the address from which it calls.
+        """
+        if "*" in host:
+            raise InvalidArgument(f"advertise-addr = {host[:128]}: must be a single host")
+        if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
+            return host
+        return host if await calls_from(host, peer) else peer
+
+
+def _belongs_to_stranger(access: Access, name: str, key_digest: bytes) -> bool:
+    """Whether an executor with another key has joined under this name without a token, and is not revoked."""
+    if access.open_join is None or name in access.revoked_names:
+        return False
+    return any(one.name == name and one.key_digest != key_digest for one in access.open_join.executors)
+
+
+async def calls_from(host: str, peer: str) -> bool:
+    """Whether the IP address `peer` of a caller belongs to `host`. All loopback addresses are one machine."""
+    with suppress(OSError):  # also TimeoutError
+        async with asyncio.timeout(RESOLVE_S):
+            found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None)
+        addresses = [str(one[4][0]) for one in found]
+        if is_loopback(peer):
+            return any(map(is_loopback, addresses))
+        return any(covers(address, peer) for address in addresses)
+    return False
+
+
+def _allowed_name(principal: Principal, name: str) -> str:
+    if principal == STRANGER:
+        check_id("name", name)
+        return name
+    if principal.role != JOIN and (principal.kind, principal.proof) != (EXECUTOR, "certificate"):
+        raise FailedPrecondition("an executor gets a certificate only for a token from `tiflow executor token`")
+    if "*" in name:
+        raise InvalidArgument(f"name: is missing; set --name to one that matches {principal.name}")
+    check_id("name", name)
+    if not (fnmatchcase(name, principal.name) if principal.role == JOIN else name == principal.name):
+        raise PermissionDenied(f"name = {name}: the {principal.proof} is for {principal.name}; use that name")
+    return name

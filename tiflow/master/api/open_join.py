@@ -1,0 +1,184 @@
+"""Joining without a token in the first hour of a new cluster. See `master.service` for the conventions.
+
+The replicated state says whether executors may join, and which have joined. Masters join before that state exists,
+so the founder admits them from a file of its own; see `founding`.
+"""
+
+import asyncio
+import hashlib
+import hmac
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import structlog
+from msgspec.structs import replace
+
+from tiflow.base.values import parse_address
+from tiflow.config.master import MasterConfig
+from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
+from tiflow.master.api.joining import calls_from
+from tiflow.master.auth import founding
+from tiflow.master.auth.founding import Founding
+from tiflow.master.auth.identity import Identity
+from tiflow.master.replica.proposer import Proposer
+from tiflow.raft.identity import read_identity
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import api
+from tiflow.sched.apply.access import HOUR_HAS_PASSED
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import CloseJoining, OpenJoining
+from tiflow.security.principal import Caller
+from tiflow.spec.overview import OpenJoinInfo
+
+CHECK_S = 0.5  #: interval at which the end of the hour and news for the log are looked for
+
+log = structlog.get_logger()
+
+
+class OpenJoinService:
+    """`first_start` is the result of `founding.prepare`."""
+
+    def __init__(
+        self,
+        config: MasterConfig,
+        first_start: Founding | None,
+        identity: Identity,
+        raft: RaftNode,
+        machine: Machine,
+        proposer: Proposer,
+    ) -> None:
+        self._config = config
+        self._founding = first_start
+        self._identity = identity
+        self._raft = raft
+        self._machine = machine
+        self._proposer = proposer
+        self._admitting = asyncio.Lock()
+
+    def is_open(self) -> bool:
+        """Whether this master lets callers without a token ask to join."""
+        if self._founding is None or self._founding.has_closed:
+            return False
+        info = self.info()
+        if info is None:  # the first leader has not decided yet, and will answer the request when it has
+            return self._founding.is_open(self._proposer.wall_ms())
+        return not info.closed
+
+    def info(self) -> OpenJoinInfo | None:
+        """Return None if joining was never open."""
+        access, now_ms = self._machine.state.access, self._proposer.wall_ms()
+        window = access.open_join
+        if window is None:
+            return self._info_before_forming(now_ms)
+        if not window.until_ms:
+            return None
+        closed = window.closed
+        if not closed and window.has_expired(now_ms, self._proposer.now_ms()):
+            closed = HOUR_HAS_PASSED
+        executors = []
+        for executor in window.executors:
+            revoked = ", revoked" if executor.name in access.revoked_names else ""
+            executors.append(f"executor {executor.name} (from {executor.host}{revoked})")
+        masters = [f"master {address}" for address in window.masters]
+        return OpenJoinInfo(window.until_ms, closed, (*masters, *executors))
+
+    def _info_before_forming(self, now_ms: int) -> OpenJoinInfo | None:
+        if self._founding is None or self._raft.cluster_id or self._config.security.ca_path:
+            return None
+        closed = "" if self._founding.is_open(now_ms) else HOUR_HAS_PASSED
+        masters = tuple(f"master {address}" for address in self._founding.admitted)
+        return OpenJoinInfo(self._founding.until_ms, closed, masters)
+
+    async def decide(self) -> None:
+        """Open joining in a new cluster, or close it in a restored one. Each leader calls this before it serves."""
+        state = self._machine.state
+        window = state.access.open_join
+        if window is None and self._founding is None:
+            return
+        member = await asyncio.to_thread(read_identity, Path(self._config.data_dir, "raft"))
+        assert member is not None, "a leader belongs to a cluster"
+        is_first_member = not member.term_floor  # the replacement of a lost master is new, but its cluster is not
+        if member.origin or state.restored_from:
+            await self._close("the cluster was restored")
+        elif self._founding is None or self._founding.has_closed:
+            await self._close(f"master {self._config.name} has become the leader, and does not allow it")
+        elif window is None and is_first_member and state.format >= OpenJoining.since:
+            await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
+
+    def _admitted_masters(self) -> tuple[str, ...]:
+        if self._config.security.ca_path:
+            return ()
+        founder = founding.founder_of(self._config)
+        return tuple(sorted(peer for peer in self._config.raft.peers if peer != founder))
+
+    async def _close(self, reason: str) -> None:
+        window = self._machine.state.access.open_join
+        if window is not None and not window.closed:
+            await self._proposer.propose_internal(CloseJoining(reason))
+
+    async def close_joining(self, request: api.CloseJoining, caller: Caller) -> None:
+        await self._proposer.propose(CloseJoining(f"{caller.name} closed it"))
+
+    async def admit_master(self, request: api.AdmitMaster, caller: Caller) -> api.Admission:
+        config, address = self._config, request.address
+        if address not in config.raft.peers or address == config.advertise_addr:
+            raise InvalidArgument(
+                f"{address[:128]} is not among the peers of the master {config.advertise_addr}; restart that master "
+                "with the same peers as this one"
+            )
+        if not await calls_from(parse_address(address, "peers")[0], caller.peer):
+            raise PermissionDenied(f"the peer {address} must call from its own address, and not from {caller.peer}")
+        async with self._admitting:
+            first_start, authority = self._founding, self._identity.authority
+            is_founder = config.advertise_addr == founding.founder_of(config) and not config.security.ca_path
+            if first_start is None or authority is None or not is_founder or self._raft.cluster_id:
+                raise PermissionDenied(f"the master {config.advertise_addr} admits no more masters")
+            if not first_start.is_open(self._proposer.wall_ms()):
+                raise PermissionDenied(f"joining without a token is closed: {HOUR_HAS_PASSED}")
+            digest = hashlib.sha256(request.secret).digest()
+            if not hmac.compare_digest(first_start.admitted.get(address, digest), digest):
+                raise PermissionDenied(f"the peer {address} was already admitted, and each peer is admitted once")
+            await self._remember(replace(first_start, admitted=first_start.admitted | {address: digest}))
+        return api.Admission(authority.trusted(), authority.key_pem(), first_start.until_ms)
+
+    async def _remember(self, changed: Founding) -> None:
+        self._founding = changed  # first, because the call may be canceled during the write
+        try:
+            await asyncio.to_thread(founding.save, self._config, changed)
+        except OSError as error:
+            raise Unavailable(f"data-dir = {self._config.data_dir}: cannot be written ({error.strerror})") from None
+
+    async def _remember_closing(self) -> None:
+        async with self._admitting:
+            if self._founding is not None and not self._founding.has_closed:
+                with suppress(Unavailable):  # the replicated state has it, too
+                    await self._remember(replace(self._founding, has_closed=True))
+
+    async def run(self) -> None:
+        """Log each change, and record the end of the hour, so that a clock that is set back cannot reopen joining.
+        Runs until it is canceled."""
+        logged: OpenJoinInfo | None = None
+        while True:
+            info = self.info()
+            if info is not None:
+                if info.closed and self._raft.is_leader:
+                    with suppress(Unavailable, OutcomeUnknown):  # the next leader does it
+                        await self._close(info.closed)
+                if info.closed:
+                    await self._remember_closing()
+                _log_changes(logged, info)
+                logged = info
+            await asyncio.sleep(CHECK_S)
+
+
+def _log_changes(old: OpenJoinInfo | None, new: OpenJoinInfo) -> None:
+    if old is None and not new.closed:
+        closes_at = datetime.fromtimestamp(new.until_ms / 1_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        reason = "anyone who reaches this port can join as an executor; `tiflow cluster close-joining` ends that now"
+        log.warning("joining_open", closes_at=closes_at, reason=reason)
+    for joiner in new.joined:
+        if old is None or joiner not in old.joined:
+            log.info("joined_without_token", who=joiner)
+    if new.closed and (old is None or not old.closed):
+        log.info("joining_closed", reason=new.closed)

@@ -1,0 +1,166 @@
+"""The service for the first page of the dashboard."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from itertools import islice
+from typing import Any
+
+from tiflow.base import terminal
+from tiflow.daemon.pacing import in_slices
+from tiflow.master.api.job_list import list_jobs
+from tiflow.master.api.jobs import Service
+from tiflow.master.blobs.census import RISKS, Risk
+from tiflow.master.leader.term import Leader
+from tiflow.master.monitoring.activity import Activity
+from tiflow.master.monitoring.gauges import count_executors
+from tiflow.master.views.failed_jobs import FailedJobs
+from tiflow.master.views.jobs import job_info, trouble_of
+from tiflow.rpc import api
+from tiflow.sched.apply.schedules import is_blocked
+from tiflow.sched.state.commit import State
+from tiflow.security.principal import Caller, Principal
+from tiflow.spec.cron import schedule_of
+from tiflow.spec.model import DAY_MS
+from tiflow.spec.overview import OpenJoinInfo, Overview, Problem
+from tiflow.spec.views import JobInfo, MetadataInfo
+
+STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
+EACH_MAX = 5  #: problems of one state
+JOBS_MAX = 100  #: jobs of one state that are looked at
+WALKED_MAX = 20_000  #: jobs of one state among which these are chosen, which takes 2 ms
+LONG_WAIT_MS, GONE_MS = 300_000, 3_600_000
+ARCHIVE_S_MAX = 0.5
+
+
+class OverviewService:
+    def __init__(
+        self,
+        jobs: Service,
+        failed: FailedJobs,
+        activity: Activity,
+        wall_ms: Callable[[], int],
+        metadata: Callable[[], dict[str, Any]],
+        open_join: Callable[[], OpenJoinInfo | None],
+    ) -> None:
+        self._jobs = jobs
+        self._failed = failed
+        self._activity = activity
+        self._wall_ms = wall_ms
+        self._metadata = metadata
+        self._open_join = open_join
+
+    async def get_overview(self, request: api.GetOverview, caller: Caller) -> Overview:
+        state, leader, now_ms = await self._jobs.read(), self._jobs.reading_leader, self._wall_ms()
+        sessions = leader.sessions if leader else {}
+        principal = caller.principal
+        failed, warning = await self._failed_jobs(state, now_ms, principal)
+        risks = leader.blobs.census.overdue if leader and leader.blobs else ()
+        problems = (
+            *(_data_problem(one) for one in risks if principal.sees(one.project)),
+            *failed,
+            *await self._active_jobs(state, now_ms, principal),
+            *await _executors(state, leader, now_ms),
+            *await _schedules(state, principal),
+        )
+        by_state = {name: [one for one in problems if one.state == name] for name in STATES}
+        executors, slots = count_executors(state, sessions)
+        return Overview(
+            now_ms=now_ms,
+            problems=tuple(one for found in by_state.values() for one in found[:EACH_MAX]),
+            more=tuple(name for name, found in by_state.items() if len(found) > EACH_MAX),
+            throughput=self._activity.throughput(now_ms),
+            jobs=state.job_counts(principal.projects),
+            executors=executors,
+            slots=slots,
+            tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
+            metadata=MetadataInfo(**self._metadata()),
+            warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
+            revision=state.revision,
+            changed_at_ms=state.wall_ms or None,
+            format=state.format,
+            versions=Counter(state.executors[uid].version for uid in state.names.values()),
+            hold=leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
+            open_join=self._open_join(),
+        )
+
+    async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
+        request, warning = api.ListJobs(JOBS_MAX, "Failed"), ""
+        try:
+            async with asyncio.timeout(ARCHIVE_S_MAX):
+                page = await list_jobs(state, self._jobs.archive, request, principal.projects)
+        except TimeoutError:
+            page = await list_jobs(state, None, request, principal.projects)
+            warning = "archived jobs are missing: the archive is slow"
+        recent = (job for job in self._failed.by_id.values() if principal.sees(job.project))
+        jobs = sorted([*recent, *page.jobs], key=_end_ms)
+        newest = sorted({schedule_of(job.id) or job.uid: job for job in jobs}.values(), key=_end_ms, reverse=True)
+        problems = [Problem("job", job.id, "failed", job.error or _failures(job), job.ended_at_ms) for job in newest]
+        return [one for one in problems if now_ms - (one.at_ms or 0) < DAY_MS], warning or page.warning
+
+    async def _active_jobs(self, state: State, now_ms: int, principal: Principal) -> list[Problem]:
+        own = state.summaries(principal.projects)
+        lists = (one.uids.get(name, []) for one in own for name in ("Created", "Running"))
+        awake = ((uid for uid in uids[:WALKED_MAX] if not _is_suspended(state, uid)) for uids in lists)
+        oldest = sorted(uid for uids in awake for uid in islice(uids, JOBS_MAX // len(own)))
+        jobs = [job_info(state, job) async for uid in in_slices(oldest) if (job := state.job_of(uid))]
+        reasons = await self._jobs.wait_reasons(jobs)
+        failing = [
+            Problem("job", job.id, "failing", _failures(job), job.submitted_at_ms)
+            for job in jobs
+            if job.failed and not job.durable  # its function handles the failures of its steps
+        ]
+        waiting = [
+            Problem("job", job.id, "waiting", reason.text, since_ms)
+            for job in jobs
+            if (reason := reasons.get(job.uid)) and not reason.awaits_step
+            if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
+        ]
+        return failing + waiting
+
+
+def _is_suspended(state: State, uid: int) -> bool:
+    """Whether this is a durable job that needs no executor now. Thousands of them must not hide other jobs."""
+    return uid in state.steps.jobs and uid not in state.waiting and uid not in state.of_job
+
+
+def _progress_ms(state: State, job: JobInfo) -> int:
+    """Return the time of the submission, or of the newest change of a step."""
+    step = next(reversed(state.steps.of(job.uid).steps.values()), None)
+    return max(step.began_at_ms, step.ended_at_ms) if step else job.submitted_at_ms
+
+
+def _end_ms(job: JobInfo) -> int:
+    return job.ended_at_ms or 0
+
+
+def _failures(job: JobInfo) -> str:
+    return "its task failed" if job.total == 1 else f"{job.failed:,} of {job.total:,} tasks failed"
+
+
+def _data_problem(risk: Risk) -> Problem:
+    size, count = terminal.size(sum(key.blob.size_bytes for key in risk.keys)), len(risk.keys)
+    what = f"{size} in {count:,} blob{'s' * (count != 1)}"
+    text = "on no executor or master that is running" if risk.state == "lost" else "with too few copies"
+    jobs = ", ".join(risk.jobs)
+    return Problem("data", risk.project, risk.state, f"{what} {text}" + (f"; needed by {jobs}" if jobs else ""))
+
+
+async def _schedules(state: State, principal: Principal) -> list[Problem]:
+    return [
+        Problem("schedule", one.name, "blocked", one.note, one.last_at_ms)
+        async for one in in_slices(list(state.schedules.values()))
+        if is_blocked(one) and principal.sees(one.spec.project)
+    ]
+
+
+async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
+    unhealthy, gone, log_ms = [], {}, leader.log_ms() if leader else 0
+    async for one in in_slices(list(state.executors.values())):
+        failures = state.failures.get(one.name)
+        if leader and (reason := trouble_of(state, one, leader.sessions.get(one.uid), log_ms)):
+            unhealthy.append(Problem("executor", one.name, "unhealthy", reason))
+        # an executor that was stopped in order has no failure
+        elif failures and one.name not in state.names and now_ms - one.ended_at_ms < GONE_MS:
+            gone[one.name] = Problem("executor", one.name, "gone", failures.reason, one.ended_at_ms)
+    return unhealthy + sorted(gone.values(), key=lambda one: one.at_ms or 0, reverse=True)

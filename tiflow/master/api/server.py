@@ -1,0 +1,157 @@
+"""The gRPC server of a master: client requests and executor sessions on one port."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+import grpc
+
+from tiflow import __version__
+from tiflow.daemon.connections import HANDSHAKE_S
+from tiflow.daemon.turns import Turns
+from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
+from tiflow.master.api.dispatch import Api
+from tiflow.master.api.jobs import Service
+from tiflow.master.api.session_relay import Relay
+from tiflow.master.auth.authorization import check_hello
+from tiflow.master.auth.gate import Gate
+from tiflow.master.leader.term import LeaseNotEnded
+from tiflow.rpc import status, to_masters
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.rpc.api import METHODS, SERVICE, path
+from tiflow.rpc.server import read_request
+from tiflow.security.principal import MASTER, UNVERIFIED, Caller
+
+OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
+UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
+SERVER_OPTIONS = [
+    *to_masters.SERVER_OPTIONS,
+    ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S * 1_000)),
+    ("grpc.max_receive_message_length", 14 << 20),  # a batch of Raft: 4 MiB, and one more entry of 8 MiB
+    ("grpc.max_send_message_length", 32 << 20),
+]
+
+
+class ServerCounts:
+    """What the server has handled, for metrics."""
+
+    def __init__(self) -> None:
+        self.requests: Counter[tuple[str, str]] = Counter()  #: by method and status code
+        self.sessions = 0
+
+
+class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """Serves the methods of `rpc.api`."""
+
+    def __init__(self, api: Api, gate: Gate, counts: ServerCounts) -> None:
+        self._counts = counts
+        self._api = api
+        self._gate = gate
+        self._handlers = {path(kind): self._handler(name) for name, kind in METHODS.items()}
+
+    def service(self, call: Any) -> Any:
+        if (handler := self._handlers.get(call.method)) is not None:
+            return handler
+        service, _, name = call.method.removeprefix("/").partition("/")
+        return self._handler(name) if service == SERVICE else None
+
+    def _handler(self, name: str) -> Any:
+        kind = METHODS.get(name)
+
+        async def answer(_: Any, context: Any) -> bytes:
+            code = "CANCELLED"
+            try:
+                caller = await self._gate.caller(name if kind else "other", context)
+                if kind is None:
+                    raise FailedPrecondition(
+                        f"method {name[:80]} not found: this master runs release {__version__}; use a client of the "
+                        "same release"
+                    )
+                reply, code = await self._api.answer(kind, await self._read(context, caller), caller), "OK"
+                return reply
+            except TiflowError as error:
+                code = error.code
+                await status.abort(context, error)
+            finally:
+                self._counts.requests["other" if kind is None else name, code] += 1
+
+        async def answers(_: Any, context: Any) -> None:
+            assert kind is not None
+            code = "CANCELLED"
+            try:
+                caller = await self._gate.caller(name, context)
+                parts = self._api.answers(kind, await self._read(context, caller), caller)
+                async with self._gate.authenticator.while_valid(caller.principal), aclosing(parts):
+                    async for part in parts:
+                        await context.write(part)
+                code = "OK"
+            except TiflowError as error:
+                code = error.code
+                await status.abort(context, error)
+            finally:
+                self._counts.requests[name, code] += 1
+
+        # as streams, because gRPC would buffer the request of a unary method before its caller is known
+        if kind is not None and kind.streams:
+            return grpc.stream_stream_rpc_method_handler(answers)
+        return grpc.stream_unary_rpc_method_handler(answer)
+
+    async def _read(self, context: Any, caller: Caller) -> bytes:
+        data: bytes
+        if caller.forwarded or caller.principal.kind in (MASTER, UNVERIFIED):
+            data = await read_request(context)
+        else:
+            data = await self._api.limits.of(caller.principal).uploads.read(context)
+        return data
+
+
+class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
+    """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
+    for those that cannot reach it."""
+
+    def __init__(self, service: Service, relay: Relay, gate: Gate, counts: ServerCounts) -> None:
+        self._counts = counts
+        self._service = service
+        self._relay = relay
+        self._turns = Turns(OPENED_AT_ONCE)
+        self._gate = gate
+
+    async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
+        first = await anext(messages, None)
+        if first is None or first.WhichOneof("body") != "hello":
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message of a session must be Hello")
+            return
+        await self._turns.wait()  # all executors come at once after an election
+        caller = await self._gate.caller("Sessions/Session", context)
+        try:
+            leader = self._service.leader
+            is_auth_required = self._gate.authenticator.is_required
+            check_hello(self._service.state, caller.principal, first.hello, is_auth_required=is_auth_required)
+            session = await leader.open_session(first.hello, caller)
+            if not first.hello.incarnation:
+                self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", "OK", first.hello.name)
+        except (Rejected, LeaseNotEnded) as error:
+            self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", error.code, first.hello.name)
+            await context.write(pb.LeaderMessage(refused=pb.Refused(code=error.code, reason=str(error))))
+            return
+        except TiflowError as error:
+            address = error.leader if isinstance(error, NotLeader) else None
+            if address and address in first.hello.unreachable[:UNREACHABLE_MAX] and not caller.forwarded:
+                await self._relay.run(address, caller, first, messages, context)
+            else:
+                await context.write(pb.LeaderMessage(redirect=pb.Redirect(leader=address or "")))
+            return
+        if not (session.closed or session.final_report):
+            self._counts.sessions += 1
+        reader = asyncio.create_task(leader.read_session(session, messages))
+        reader.add_done_callback(lambda _: session.close())
+        try:
+            async for message in session.messages():
+                await context.write(message)
+        finally:
+            leader.close_session(session)
+            reader.cancel()
+            await asyncio.gather(reader, return_exceptions=True)

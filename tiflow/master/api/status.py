@@ -1,0 +1,59 @@
+"""The service for `tiflow status`. Each master answers, with or without a leader."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import grpc
+from msgspec.structs import asdict
+
+from tiflow.master.api.dispatch import on_behalf
+from tiflow.master.api.overview import OverviewService
+from tiflow.master.context import reads_stale
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+from tiflow.security.principal import Caller
+from tiflow.spec.overview import ClusterOverview, Overview
+from tiflow.spec.views import MasterInfo
+
+LEADER_S_MAX = 1.0
+
+
+class StatusService:
+    def __init__(
+        self,
+        name: str,
+        raft: RaftNode,
+        channels: Channels,
+        overview: OverviewService,
+        ask_masters: Callable[[], Awaitable[list[MasterInfo]]],
+    ) -> None:
+        self._name = name
+        self._raft = raft
+        self._channels = channels
+        self._overview = overview
+        self._ask_masters = ask_masters
+
+    async def get_status(self, request: api.GetStatus, caller: Caller) -> ClusterOverview:
+        # at the same time, because both wait for masters that hang
+        masters, of_leader = await asyncio.gather(self._ask_masters(), self._ask_leader(caller))
+        reads_stale.set(True)
+        overview = of_leader or await self._overview.get_overview(api.GetOverview(), caller)
+        is_stale = of_leader is None and not self._raft.is_leader
+        return ClusterOverview(
+            **asdict(overview),
+            masters=tuple(masters),
+            answered_by=self._name,
+            stale=is_stale,
+            age_ms=self._raft.status().leader_contact_ms if is_stale else 0,
+        )
+
+    async def _ask_leader(self, caller: Caller) -> Overview | None:
+        """Return None if this master is the leader, or the leader does not answer."""
+        if (leader := self._raft.leader) is not None and not self._raft.is_leader:
+            with suppress(grpc.RpcError):
+                return await self._channels.ask(
+                    leader.address, api.GetOverview(), timeout_s=LEADER_S_MAX, metadata=on_behalf(self._name, caller)
+                )
+        return None

@@ -1,0 +1,133 @@
+"""Pages of the list of tasks of a job."""
+
+import gzip
+from itertools import islice
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from tiflow.daemon.offload import offload
+from tiflow.errors import InvalidArgument
+from tiflow.master.api.job_list import LIST_MAX
+from tiflow.master.views.jobs import check_task
+from tiflow.rpc import api
+from tiflow.sched.apply.dependencies import why_not
+from tiflow.sched.query.grid import chunks_of, grid, ranges_in
+from tiflow.sched.query.tasks import ROWS_SEARCHED_MAX, Tasks, newest_rows, task_states, tasks
+from tiflow.sched.state.attempt_log import last_steps
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Executor, Job, Story, TaskState, group_spec
+from tiflow.spec.counting import has_more_values
+from tiflow.spec.items import item_text, items_slice
+from tiflow.spec.model import Command, GroupSpec, Python
+from tiflow.spec.views import TaskInfo
+
+ITEM_CHARS = 200  #: shown of an item
+TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
+
+
+async def list_tasks(
+    state: State, job: Job, request: api.ListTasks, executors: dict[str, Executor]
+) -> list[TaskInfo]:
+    """Return a page. A thread computes it from a copy of the job. Raises InvalidArgument, NotFound."""
+    copy = state.copy_of(job, from_row=max(0, job.result_rows - ROWS_SEARCHED_MAX))
+    copy.executors = executors.copy()  # the state of an archived job has none
+    return await offload(lambda: _page(copy, job, request))
+
+
+def _page(state: State, job: Job, request: api.ListTasks) -> list[TaskInfo]:
+    groups = state.groups_of(job)
+    reasons = {row.name: why_not(job, row, groups) for row in groups if row.held or row.skipped}
+    reasons |= {row.name: "suspended until a step ends" for row in groups[:1] if row.awaits and row.waiting}
+    group = request.group or (groups[0].name if len(groups) == 1 else "")
+    if unknown := set(request.states) - set(TaskState):
+        raise InvalidArgument(f"state = {min(unknown)[:40]!r}: must be one of {', '.join(TaskState)}")
+    if (request.start or request.states) and not group:
+        names = ", ".join(one.name for one in groups[:20])
+        given = f"start = {request.start}" if request.start else f"state = {request.states[0]}"
+        raise InvalidArgument(f"{given}: needs a group; job {job.id} has {names}")
+    limit = min(request.limit or 100, LIST_MAX)
+    if request.states:
+        check_task(state, job, group, request.start)
+        whole = state.groups[job.uid, group]
+        matching = ranges_in(state, whole, request.states, request.start)
+        found = list(islice((task for run in matching for task in task_states(state, whole, *run)), limit))
+    else:
+        found = task_ranges(state, job, group, request.start, limit)
+    specs = {row.name: group_spec(job, row) for row in groups}
+    ended = {(r.group, i): None for r in found if r.state in TASK_ENDED for i in range(r.start, r.stop)}
+    rows = newest_rows(state, job, ended)
+    steps = last_steps(state.stories.get(job.uid) or Story(job.uid), ended)
+    page = []
+    for ranges in found:
+        items = item_texts(specs[ranges.group], ranges.start, ranges.stop)
+        executor = state.executors.get(ranges.executor or "")
+        for index in range(ranges.start, ranges.stop):
+            key = (ranges.group, index)
+            step, row = steps.get(key), rows.get(key)
+            attempt, name, error = ranges.attempt, executor.name if executor else "", ""
+            if step is not None:
+                attempt, name, error = step.attempt, step.executor, step.reason
+            elif row is not None and row.outcome == ranges.state:
+                ran_on = state.executors.get(row.executor)
+                attempt, name, error = row.attempt, ran_on.name if ran_on else "", row.error
+            if row is not None and not (row.cpu_us or row.memory_bytes):
+                row = None  # there are no measurements
+            reason = reasons.get(ranges.group, "")
+            page.append(
+                TaskInfo(
+                    group=ranges.group,
+                    index=index,
+                    state=ranges.state,
+                    attempt=attempt,
+                    executor=name,
+                    address=executor.address if executor else "",
+                    reason=reason or error,
+                    cpu_s=None if row is None else row.cpu_us / (row.stop - row.start) / 1e6,
+                    memory_bytes=None if row is None else row.memory_bytes or None,
+                    item=items[index - ranges.start] if items else "",
+                )
+            )
+    return page
+
+
+async def get_grid(state: State, job: Job, name: str) -> tuple[int, bytes]:
+    """See `api.GetGrid`. Raises InvalidArgument, NotFound."""
+    names = list(state.group_names.get(job.uid, ()))
+    if not name and len(names) != 1:
+        raise InvalidArgument(f"group: is required; job {job.id} has {', '.join(names[:20]) or 'none'}")
+    check_task(state, job, name := name or names[0], -1)
+    copy, group = state.copy_of(job, from_row=job.result_rows), state.groups[job.uid, name]
+    chunks = grid(copy, group, chunks_of(0, group.count))
+    return group.count, await offload(lambda: gzip.compress(b"".join(chunks), 6, mtime=0))
+
+
+def task_ranges(state: State, job: Job, group: str, start: int, limit: int) -> list[Tasks]:
+    """Return tasks of one group from `start` on, in order. Without a group, return running tasks of the whole job and
+    tasks that wait for a retry first, group by group."""
+    if not group:
+        found: list[Tasks] = []
+        for item in tasks(state, job, limit):
+            stop = min(item.stop, item.start + limit)
+            found.append(replace(item, stop=stop))
+            limit -= stop - item.start
+            if limit <= 0:
+                break
+        return found
+    check_task(state, job, group, start)
+    count = state.groups[job.uid, group].count
+    return list(task_states(state, state.groups[job.uid, group], start, min(count, start + limit)))
+
+
+def item_texts(spec: GroupSpec, start: int, stop: int) -> list[str]:
+    """Return the items of tasks [start, stop) as text, shortened; an empty list if the tasks have none to show."""
+    if not spec.items or not isinstance(spec.work, Command | Python):
+        return []
+    return [shown_item(item) for item in msgpack.decode(items_slice(spec.items, start, stop), type=list[Raw])]
+
+
+def shown_item(item: Raw) -> str:
+    try:
+        return "" if has_more_values(item) else item_text(item)[:ITEM_CHARS]
+    except ValueError:
+        return ""  # a pickle

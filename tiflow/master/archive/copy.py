@@ -1,0 +1,187 @@
+"""Keeps this master's copy of the archive complete: from its own log, or else from another master."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from itertools import islice, takewhile
+from typing import TypeVar
+
+import structlog
+from sqlalchemy.exc import SQLAlchemyError
+
+from tiflow.daemon.threads import Threads
+from tiflow.errors import Unavailable
+from tiflow.master.archive.peers import ArchiveReply, Peers
+from tiflow.master.archive.rows import record_of
+from tiflow.meta.archive_file import ArchiveFile, Page, is_damage
+from tiflow.meta.job_records import PAGE_JOBS
+from tiflow.meta.tables import reason
+from tiflow.raft.api import ExternalState
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.draft import ArchiveChange
+from tiflow.sched.state.snapshot import decode_head
+
+RETRY_S = 0.5
+WAIT_S = 4.0  #: time for which a read waits for the changes that were applied before it
+#: Changes that wait for a disk that fails. Above this, they are fetched again later. A leader stops adding changes
+#: long before, so there is a master that has them.
+QUEUE_MAX = 100_000
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+
+class ArchiveCopy(ExternalState):
+    """Methods belong to the event loop's thread. `run` must be active."""
+
+    def __init__(self, file: ArchiveFile, machine: Machine, peers: Peers) -> None:
+        self.position = 0  #: number of the last change on disk
+        self.error = ""  #: why it does not advance
+        self.note = ""  #: what was lost
+        self._file = file
+        self._machine = machine
+        self._peers = peers
+        self._queue: deque[tuple[int, ArchiveChange]] = deque()
+        self._required = 0
+        self._is_open = self._is_damaged = False
+        self._generation = 0  #: number of files that were set aside
+        self._work, self._advanced = asyncio.Event(), asyncio.Event()
+        self._reading = Threads(2)
+        machine.on_archived = self._add
+
+    @property
+    def behind(self) -> int:
+        """The number of changes that are known, but not on disk."""
+        return max(0, self._machine.state.archived - self.position, self._required - self.position)
+
+    def needed(self, snapshot: bytes | None) -> int:
+        try:
+            return self._machine.state.archived if snapshot is None else decode_head(snapshot).archived
+        except ValueError:
+            return 0  # `Machine.restore` reports it
+
+    def require(self, number: int) -> bool:
+        if number > self._required:
+            self._required = number
+            self._work.set()
+        return self.position >= number
+
+    def after_replaced_state(self) -> None:
+        """Replace this copy, too: it was built from the wrong state."""
+        self._queue.clear()
+        self._required = 0
+        if self.position or self._machine.state.archived:
+            self._discard(self._generation)
+
+    def _discard(self, generation: int) -> None:
+        """Replace the file by the archive of another master, unless that has begun already."""
+        if generation != self._generation:
+            return
+        self._is_damaged, self._is_open, self.position = True, False, 0
+        self._generation += 1
+        self._work.set()
+
+    async def read(self, work: Callable[[ArchiveFile], T], position: int | None = None) -> T:
+        """Run a query in a thread, once the copy has reached `position` or the current state. Raises Unavailable."""
+        position = self._machine.state.archived if position is None else position
+        try:
+            async with asyncio.timeout(WAIT_S):
+                while self.position < position or not self._is_open:
+                    await self._advanced.wait()
+        except TimeoutError:
+            raise Unavailable(f"the archive of this master is not complete yet: {self.error or 'wait'}") from None
+        generation = self._generation
+        try:
+            found = await self._reading.run(lambda: work(self._file))
+        except (SQLAlchemyError, Unavailable) as error:
+            # a single master keeps what it can still read
+            if (is_damage(error) or is_damage(error.__cause__)) and self._peers.addresses:
+                self._discard(generation)
+            raise Unavailable(f"{self._file.path}: {reason(error)}") from None
+        if generation != self._generation:
+            raise Unavailable("the archive of this master is being replaced")
+        return found
+
+    async def answer(self, after: int) -> ArchiveReply:
+        """Return the next page for another master. Raises Unavailable."""
+        if not self._is_open:
+            raise Unavailable(f"the archive is not open: {self.error or 'this master is starting'}")
+        if (until := self.position) <= after:
+            return ArchiveReply(Page(until, until), self._gap_end() > until)
+        return ArchiveReply(await self.read(lambda file: file.read(after, until), until), lacks=False)
+
+    async def run(self) -> None:
+        """Write and fetch changes until canceled."""
+        while True:
+            self._work.clear()
+            generation = self._generation
+            try:
+                position = await self._step()
+            except Exception as error:  # noqa: BLE001  the log keeps the changes, and scheduling continues
+                if (text := reason(error)) != self.error:
+                    log.warning("archive_delayed", throttle="archive", file=str(self._file.path), reason=text)
+                self.error, self._is_open = text, self._is_open and isinstance(error, Unavailable)
+                if is_damage(error):
+                    self._discard(generation)
+                await asyncio.sleep(RETRY_S)
+                continue
+            self.error = ""
+            if position is None:
+                await self._work.wait()
+            elif generation == self._generation:
+                self.position, self._is_open = position, True
+                advanced, self._advanced = self._advanced, asyncio.Event()
+                advanced.set()
+
+    def _add(self, number: int, change: ArchiveChange) -> None:
+        if len(self._queue) >= QUEUE_MAX and self.error:
+            self._queue.clear()
+        self._queue.append((number, change))
+        self._work.set()
+
+    def _gap_end(self) -> int:
+        """Return the last change that must come from another master; at most `position` if there is none."""
+        while self._is_open and self._queue and self._queue[0][0] <= self.position:
+            self._queue.popleft()
+        return self._queue[0][0] - 1 if self._queue else self.position + self.behind
+
+    async def _step(self) -> int | None:
+        """Do the next piece of work. Return the new position; None: there is no work."""
+        if self._is_damaged:
+            log.error("archive_set_aside", file=f"{self._file.path}.damaged", action="fetching it from other masters")
+            await asyncio.to_thread(self._file.set_aside)
+            self._is_damaged = False
+        if not self._is_open:
+            return await asyncio.to_thread(self._file.position)
+        if (end := self._gap_end()) > self.position:
+            page = await self._fetch(end)
+            await asyncio.to_thread(self._file.write, page)
+            return page.to
+        numbered = enumerate(islice(self._queue, PAGE_JOBS), self.position + 1)
+        changes = [change for _, change in takewhile(lambda pair: pair[0] == pair[1][0], numbered)]
+        if not changes:
+            return None
+        after, to = self.position, changes[-1][0]
+        await asyncio.to_thread(
+            lambda: self._file.write(Page(after, to, tuple((n, record_of(one)) for n, one in changes)))
+        )
+        return to
+
+    async def _fetch(self, end: int) -> Page:
+        position, problems = self.position, []
+        for address in self._peers.addresses:
+            try:
+                reply = await self._peers.read_archive(address, position)
+            except Unavailable as error:
+                problems.append(str(error))
+                continue
+            if reply.page.to > position:
+                return reply.page
+            if not reply.lacks or reply.page.to < position:
+                problems.append(f"{address}: does not have it yet")
+        if problems or end > self._machine.state.archived:
+            raise Unavailable(f"change {position + 1} must come from another master: {'; '.join(problems)}")
+        # without this, the log could never be compacted again
+        self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
+        log.error("archive_lost", file=str(self._file.path), reason=self.note)
+        return Page(position, end)

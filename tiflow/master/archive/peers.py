@@ -1,0 +1,57 @@
+"""Calls to the other masters for their archives and their files."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+import grpc
+from msgspec import Struct, msgpack
+
+from tiflow.errors import Unavailable
+from tiflow.meta.archive_file import Page
+from tiflow.rpc import api
+from tiflow.rpc.server import FORWARDED
+from tiflow.rpc.status import reason
+from tiflow.rpc.to_peers import Channels
+
+TIMEOUT_S = 30.0
+_AS_MASTER = ((FORWARDED, "master"),)
+
+
+class ArchiveReply(Struct, frozen=True):
+    page: Page
+    lacks: bool  #: whether this master needs the next change, too, and cannot get it from its log
+
+
+class Peers:
+    """The other masters. Methods raise Unavailable."""
+
+    def __init__(self, addresses: Sequence[str], channels: Channels, cluster_id: Callable[[], str]) -> None:
+        self.addresses = list(addresses)  #: those that have failed last are at the end
+        self._channels = channels
+        self._cluster_id = cluster_id
+
+    async def read_archive(self, address: str, after: int) -> ArchiveReply:
+        request = api.ReadArchive(self._cluster_id(), after)
+        with self._calling(address):
+            parts = self._channels.stream(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
+            return msgpack.decode(b"".join([part async for part in parts]), type=ArchiveReply)
+
+    async def write_value(self, address: str, name: str, value: bytes) -> None:
+        request = api.WriteValue(self._cluster_id(), name, value)
+        with self._calling(address):
+            await self._channels.ask(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
+
+    async def read_value(self, address: str, name: str) -> bytes | None:
+        request = api.ReadValue(self._cluster_id(), name)
+        with self._calling(address):
+            return await self._channels.ask(address, request, timeout_s=TIMEOUT_S, metadata=_AS_MASTER)
+
+    @contextmanager
+    def _calling(self, address: str) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:  # also if the caller has given up waiting
+            self.addresses = sorted(self.addresses, key=address.__eq__)
+            if isinstance(error, grpc.RpcError):
+                raise Unavailable(f"{address}: {reason(error.details() or '')}") from None
+            raise

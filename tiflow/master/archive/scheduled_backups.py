@@ -1,0 +1,152 @@
+"""Backups at intervals, which the leader writes to a directory or a URL of fsspec.
+
+The names of the files contain their times, so a new leader knows when the next one is due.
+"""
+
+import asyncio
+import os
+import re
+import shutil
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import structlog
+
+from tiflow.base.clock import Clock
+from tiflow.config.master import MasterConfig
+from tiflow.errors import NoSpace
+from tiflow.master.archive import backup as backup_file
+
+RETRY_S = 60.0
+RESERVE_BYTES = 256 << 20  #: a backup leaves this much free, because the log may be on the same disk
+_TIME = "%Y%m%dT%H%M%SZ"
+_NAME = re.compile(r"tiflow-(?P<cluster>[\w-]+)-(?P<time>\d{8}T\d{6}Z)\.backup")
+
+T = TypeVar("T")
+log = structlog.get_logger()
+
+
+class Destination:
+    """A directory of backups. Methods block, and raise the errors of fsspec's backends."""
+
+    def __init__(self, url: str) -> None:
+        from fsspec.core import url_to_fs
+
+        self.files: Any
+        self.files, self.path = url_to_fs(url)
+        self.is_local = "file" in self.files.protocol
+
+    def backups(self, cluster_id: str | None = None) -> list[tuple[int, str]]:
+        """Return time (ms) and path of the scheduled backups of a cluster or of all, the oldest first."""
+        self.files.invalidate_cache()
+        found = []
+        with suppress(FileNotFoundError):
+            for path in self.files.ls(self.path, detail=False):
+                if (name := _NAME.fullmatch(path.rpartition("/")[2])) and cluster_id in (None, name["cluster"]):
+                    at = datetime.strptime(name["time"], _TIME).replace(tzinfo=UTC)
+                    found.append((int(at.timestamp()) * 1_000, path))
+        return sorted(found)
+
+    def add(self, parts: Iterator[bytes], cluster_id: str, at_ms: int, scratch: Path) -> str:
+        """Write a backup and return its path. One for a remote store is first written to the directory `scratch`."""
+        path = f"{self.path}/tiflow-{cluster_id}-{datetime.fromtimestamp(at_ms // 1_000, UTC):{_TIME}}.backup"
+        if self.is_local:
+            os.makedirs(self.path, 0o700, exist_ok=True)
+            for incomplete in Path(self.path).glob(f".tiflow-{cluster_id}-*"):
+                shutil.rmtree(incomplete, ignore_errors=True)
+            backup_file.save(_within_space(parts, self.path), Path(path))
+            return path
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(0o700)
+        try:
+            backup_file.save(_within_space(parts, str(scratch)), scratch / "backup")
+            self.files.makedirs(self.path, exist_ok=True)
+            self.files.put_file(str(scratch / "backup"), f"{path}.tmp")
+            self.files.mv(f"{path}.tmp", path)
+        finally:
+            shutil.rmtree(scratch, ignore_errors=True)
+        return path
+
+
+class ScheduledBackups:
+    """Writes the backups that `[backup]` asks for. `parts` streams one."""
+
+    def __init__(
+        self,
+        config: MasterConfig,
+        cluster_id: Callable[[], str],
+        parts: Callable[[], AsyncIterator[bytes]],
+        clock: Clock,
+    ) -> None:
+        self.last_at_ms = 0  #: time of the newest backup; 0: none is known
+        self.error = ""  #: why the last attempt has failed
+        self._settings = config.backup
+        self._scratch = Path(config.data_dir, "backup.tmp")
+        self._cluster_id = cluster_id
+        self._parts = parts
+        self._clock = clock
+        self._writing = threading.Lock()  #: the thread of an earlier term may still be at work
+
+    async def run(self) -> None:
+        """Write backups until canceled."""
+        loop, every_s = asyncio.get_running_loop(), self._settings.every_ms / 1_000
+        while self._settings.to:
+            try:
+                self.last_at_ms = await _in_daemon_thread(partial(self._back_up_if_due, loop, self._clock.now_ms()))
+            except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+                self.error = str(error) or type(error).__name__
+                log.error("backup_failed", reason=self.error)
+                await asyncio.sleep(min(RETRY_S, every_s))
+            else:
+                self.error = ""
+                await asyncio.sleep(max(0.1, every_s - (self._clock.now_ms() - self.last_at_ms) / 1_000))
+
+    def _back_up_if_due(self, loop: asyncio.AbstractEventLoop, now_ms: int) -> int:
+        """Return the time of the newest backup."""
+        with self._writing:
+            destination, cluster_id = Destination(self._settings.to), self._cluster_id()
+            # a file from a clock that was ahead must neither delay new backups nor displace them
+            earlier = [one for one in destination.backups(cluster_id) if one[0] <= now_ms]
+            if earlier and now_ms < earlier[-1][0] + self._settings.every_ms:
+                return earlier[-1][0]
+            path = destination.add(_from_loop(self._parts(), loop), cluster_id, now_ms, self._scratch)
+            log.info("backup_written", file=path)
+            for _, old in earlier[: max(0, len(earlier) + 1 - self._settings.keep)]:
+                destination.files.rm_file(old)
+            return now_ms
+
+
+def _within_space(parts: Iterator[bytes], directory: str) -> Iterator[bytes]:
+    for part in parts:
+        if shutil.disk_usage(directory).free < RESERVE_BYTES:
+            raise NoSpace(f"{directory}: less than {RESERVE_BYTES >> 20} MiB are free; delete old backups")
+        yield part
+
+
+def _from_loop(parts: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
+    async def following() -> bytes | None:
+        return await anext(parts, None)
+
+    while (part := asyncio.run_coroutine_threadsafe(following(), loop).result()) is not None:
+        yield part
+
+
+async def _in_daemon_thread(work: Callable[[], T]) -> T:
+    """Run `work` in a thread for which the process does not wait at its end: a remote store may hang."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:  # noqa: BLE001  the caller gets it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="backup", daemon=True).start()
+    return await asyncio.wrap_future(future)

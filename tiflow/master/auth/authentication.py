@@ -1,0 +1,221 @@
+"""Finds the principal of a call, and ends its streams when its proof expires or is revoked."""
+
+import asyncio
+import hmac
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+from tiflow.errors import FailedPrecondition, NotLeader, Throttled, Unauthenticated, Unavailable
+from tiflow.master.auth.identity import Identity
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.model import Access, AccessToken, Placement
+from tiflow.security import signed, tokens
+from tiflow.security.principal import EXECUTOR, JOIN, MASTER, SUBMITTER, TASK, UNVERIFIED, USER, VIEWER, Principal
+from tiflow.spec.model import BY_CHARS_MAX
+
+QUESTIONS_MAX = 64  #: unknown tokens about which the leader is asked at the same time
+KNOWN_MAX = 4_096
+STREAMS_MAX = 4_096  #: of one principal
+NO_PROOF = (
+    "not allowed without a token; set TIFLOW_TOKEN, or send the header `Authorization: Bearer TOKEN`. The first one "
+    "is in the file admin-token in the data directory of a master"
+)
+NO_LEADER_TO_ASK = (
+    "this master does not know the token, and no leader can be asked; try again, or use the token in the file "
+    "admin-token in its data directory"
+)
+_TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
+_UNVERIFIED = {
+    "certificate": "your certificate has no role; set TIFLOW_TOKEN, or renew it with `tiflow cert issue` and "
+    "--role or --kind",
+    "local": "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
+    "one user, or use certificates (docs/certificates.md)",
+}
+
+
+class EndedToken(Unauthenticated):
+    """A genuine token that has expired or was revoked. The audit log names its owner."""
+
+    def __init__(self, reason: str, principal: Principal) -> None:
+        super().__init__(reason)
+        self.principal = principal
+
+
+class Authenticator:
+    """Methods raise Unauthenticated."""
+
+    #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
+    key_of: Callable[[str], bytes]
+    ask_leader: Callable[[str], Awaitable[Principal]]  #: for a token that this master does not know, or not yet
+
+    def __init__(self, identity: Identity, machine: Machine, wall_ms: Callable[[], int]) -> None:
+        self._identity = identity
+        self._machine = machine
+        self._wall_ms = wall_ms
+        self._indexed: tuple[Access | None, AccessToken | None] = None, None
+        self._tokens: dict[str, AccessToken] = {}
+        self._known: dict[str, Principal] = {}  #: by the header of a token that was accepted
+        self._streams: dict[Principal, set[asyncio.Timeout]] = {}
+        self._questions = 0
+
+    @property
+    def is_required(self) -> bool:
+        """Whether callers without an identity are refused."""
+        identity = self._identity
+        return not identity.is_insecure and (identity.requires_auth or self._machine.state.access.is_required)
+
+    @property
+    def tokens(self) -> dict[str, AccessToken]:
+        """By id: those of this master's files, and the replicated ones."""
+        access, admin = self._machine.state.access, self._identity.admin
+        if self._indexed[0] is not access or self._indexed[1] is not admin:
+            self._indexed, self._known = (access, admin), {}
+            self._tokens = {one.id: one for one in (admin, *self._identity.configured, *access.tokens)}
+        return self._tokens
+
+    def known(self, header: str) -> Principal | None:
+        """Return the caller with this `authorization` header, if `remember` has it and it is still valid. The hashes
+        of strings are keyed, so the time of the lookup says nothing about a secret."""
+        principal = self._known.get(header)
+        if principal is None or self._indexed[0] is not self._machine.state.access:
+            return None
+        return None if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms() else principal
+
+    def remember(self, header: str, principal: Principal) -> None:
+        """Keep a principal that was just checked, until the tokens change."""
+        if principal.proof == "token" and principal.proof_id in self.tokens and len(self._known) < KNOWN_MAX:
+            self._known[header] = self.check(principal)
+
+    async def authenticate(self, token: str, connected: Principal | None, name: str) -> Principal:
+        """Return the caller. Also raises Unavailable if only a leader could know its token.
+
+        Args:
+            token: Its token; "": none.
+            connected: What its connection proves.
+            name: Its name if it needs no proof.
+        """
+        if token and not self._identity.is_insecure:
+            try:
+                return self.by_token(token) or await self._ask(token)
+            except Unauthenticated:
+                if self.is_required or self._identity.tls:
+                    raise
+        if connected is None and self._identity.tls:
+            raise Unauthenticated(NO_PROOF)
+        return self.check(connected or Principal(UNVERIFIED, name))
+
+    def by_token(self, text: str) -> Principal | None:
+        """Return the principal of a token; None if this master does not know its id."""
+        if claim := signed.claim_of(text):
+            return self._by_task_token(text, *claim)
+        id, digest = tokens.parse(text)
+        token = self.tokens.get(id)
+        if id and token is None:
+            return None
+        if token is None or not hmac.compare_digest(token.digest, digest):
+            raise wrong_token()
+        return self.check(
+            Principal(USER, token.name, token.role, token.projects, "token", id, 0, token.expires_at_ms)
+        )
+
+    def check(self, principal: Principal) -> Principal:
+        """Return the principal if its proof is still valid."""
+        if reason := self._refusal(principal):
+            raise EndedToken(reason, principal) if principal.proof == "token" else Unauthenticated(reason)
+        return principal
+
+    @asynccontextmanager
+    async def while_valid(self, principal: Principal) -> AsyncIterator[None]:
+        """Run the block of a stream until `end_invalid` finds its proof invalid. Also raises Throttled."""
+        if len(self._streams.get(principal, ())) >= STREAMS_MAX and principal.kind not in (MASTER, UNVERIFIED):
+            raise Throttled(f"{principal} already has {STREAMS_MAX} open streams; close some")
+        streams, scope = self._streams.setdefault(principal, set()), asyncio.timeout(None)
+        try:
+            async with scope:
+                streams.add(scope)
+                yield
+        except TimeoutError:
+            self.check(principal)
+            raise
+        finally:
+            streams.discard(scope)
+            if not streams:
+                del self._streams[principal]
+
+    def end_invalid(self) -> None:
+        for principal, streams in self._streams.items():
+            for scope in streams if self._refusal(principal) else ():
+                if not scope.expired():
+                    scope.reschedule(0)
+
+    def _by_task_token(self, text: str, placement: int, start: int, stop: int) -> Principal | None:
+        state = self._machine.state
+        row = state.placements.get(placement)
+        try:
+            key = self.key_of(row.executor if row else "")
+        except NotLeader:
+            return None
+        if row is None:
+            raise Unauthenticated(_TASK_ENDED)
+        if not key:
+            raise Unavailable("the executor of this task has no session with the leader yet; try again")
+        if not hmac.compare_digest(text, signed.task_token(key, placement, start, stop)):
+            raise wrong_token()
+        name, job = f"job/{row.job_id}"[:BY_CHARS_MAX], state.jobs[row.job_id]
+        # a canceled task can last for its grace period, and must not start a successor
+        is_canceled = job.closed or not _has_any(row, row.left & ~row.revoked, start, stop)
+        role, proof_id = VIEWER if is_canceled else SUBMITTER, f"{placement}-{start}-{stop}"
+        return self.check(Principal(TASK, name, role, (job.spec.project,), TASK, proof_id))
+
+    def _task_runs(self, proof_id: str) -> bool:
+        state, (placement, start, stop) = self._machine.state, map(int, proof_id.split("-"))
+        if (row := state.placements.get(placement)) is None:
+            return placement >= state.next_placement  # the leader has seen it, and this master not yet
+        return _has_any(row, row.left, start, stop)
+
+    def _refusal(self, principal: Principal) -> str:
+        proof = principal.proof
+        if principal.kind == UNVERIFIED and self.is_required:
+            return _UNVERIFIED.get(proof, NO_PROOF)
+        if principal.kind == MASTER:  # a wrong clock must not cut off its peers
+            return ""
+        if principal.kind == TASK:
+            return "" if self._task_runs(principal.proof_id) else _TASK_ENDED
+        if principal.expires_at_ms and principal.expires_at_ms <= self._wall_ms():
+            return _has_ended(principal, "has expired")
+        if proof == "token" and (token := self.tokens.get(principal.proof_id)) and token.revoked_at_ms:
+            return _has_ended(principal, "was revoked")
+        if proof == "certificate" and (at_ms := self._machine.state.access.revoked_names.get(principal.name)):
+            from tiflow.security.certificates import is_revoked
+
+            if is_revoked(principal, at_ms):
+                return f"{_has_ended(principal, 'was revoked')}; `tiflow cert issue` needs --after-revocation {at_ms}"
+        return ""
+
+    async def _ask(self, token: str) -> Principal:
+        if self._questions >= QUESTIONS_MAX:
+            raise Throttled("too many callers have a token that this master does not know; try again")
+        self._questions += 1
+        try:
+            return await self.ask_leader(token)
+        except FailedPrecondition:  # the leader has an older release
+            raise wrong_token() from None
+        except NotLeader:
+            raise Unavailable(NO_LEADER_TO_ASK) from None
+        finally:
+            self._questions -= 1
+
+
+def _has_any(row: Placement, bits: int, start: int, stop: int) -> bool:
+    """Whether a bit set of a placement contains one of the tasks [start, stop)."""
+    return row.start <= start < stop <= row.stop and bool(bits >> start - row.start & (1 << stop - start) - 1)
+
+
+def wrong_token() -> Unauthenticated:
+    return Unauthenticated("the token is wrong, too old, or for another cluster; ask an administrator for a new one")
+
+
+def _has_ended(principal: Principal, how: str) -> str:
+    joins = principal.kind == EXECUTOR or principal.role == JOIN
+    remedy = "join with a new token from `tiflow executor token`" if joins else "ask an administrator for a new one"
+    return f"{principal.proof} {principal.proof_id} of {principal.name} {how}; {remedy}"

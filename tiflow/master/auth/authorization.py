@@ -1,0 +1,227 @@
+"""Checks the object of a request, which the table of rights names, against the caller."""
+
+from contextlib import suppress
+from functools import cache
+from operator import attrgetter
+from typing import Any
+
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
+from tiflow.framework.port import MASTER
+from tiflow.master.context import ID_CHARS_MAX, StateReader
+from tiflow.master.views.schedules import find_schedule
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.executor_calls import REPLIES
+from tiflow.sched.apply.submissions import parse_token
+from tiflow.sched.query.project_share import check_share
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, group_spec
+from tiflow.security import rights
+from tiflow.security.principal import EXECUTOR, SUBMITTER, Principal
+from tiflow.security.rights import Right
+from tiflow.spec.cron import schedule_of
+from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
+
+
+async def check_projects(
+    reader: StateReader, principal: Principal, right: Right, request: Any, share: float
+) -> tuple[Any, int]:
+    """Check the request of a caller that is limited to some projects. Raises TiflowError.
+
+    Returns:
+        The request with the caller's default project, and the uid of its job (0: it has none).
+    """
+    uid, project = 0, ""
+    if right.job or right.uid:
+        id, uid = field(request, right.job, ""), field(request, right.uid, 0)
+        job = (reader.state.job_of(uid) if uid else reader.state.jobs.get(id)) or await find_job(reader, id, uid)
+        uid, project = job.uid, job.spec.project
+        if project not in principal.projects:
+            principal.check_sees(project, f"job {id or uid}")
+    if right.schedule:
+        state, name = await reader.read(), field(request, right.schedule, "")
+        if name in state.schedules or not right.spec:
+            project = find_schedule(state, name).spec.project
+            principal.check_sees(project, f"schedule {name}")
+    if right.spec:
+        request = replace(request, **{right.spec: _in_own_project(principal, getattr(request, right.spec))})
+        project = getattr(request, right.spec).project
+    if right.project:
+        request = replace(request, project=_own_project(principal, request.project))
+    only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
+    unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
+    if right.submits or right.adds or unarchives:
+        check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
+    return request, uid
+
+
+def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any:
+    """Remove the `waiter` of a request unless the caller could submit to the project of that task. It frees the slot
+    of the task and passes on its priority, even in a request that otherwise only reads."""
+    if (waiter := getattr(request, "waiter", None)) is None:
+        return request
+    job = state.job_of(waiter.job_uid)
+    is_allowed = principal.has_role(SUBMITTER) and principal.sees(job.spec.project if job else "")
+    return request if is_allowed else replace(request, waiter=None)
+
+
+async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
+    """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
+    uid = _relayed_uid(request)
+    right = rights.check(principal, f"Executor/{request.method}")
+    if right.uid and principal.projects:
+        principal.check_sees((await find_job(reader, "", uid)).spec.project, f"the job with uid {uid}")
+
+
+def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
+    """Return the object of a request and its project, for the audit log; "" where they are not known."""
+    if right.spec and not right.schedule:
+        return request.spec.id, request.spec.project
+    if type(request) is api.ReadExecutor:
+        with suppress(InvalidArgument):
+            if uid := _relayed_uid(request):
+                return _job_subject(state, "", uid)
+        return request.uid, ""
+    if right.job or right.uid:
+        return _job_subject(state, field(request, right.job, ""), field(request, right.uid, 0))
+    if right.project:
+        return "data", request.project
+    name: str = getattr(request, "name", "")
+    if right.schedule:
+        return name, getattr(
+            getattr(request if right.spec else state.schedules.get(name), "spec", None), "project", ""
+        )
+    if type(request) is api.CreateToken:
+        return f"{request.id} for {name} as {request.role}", ",".join(request.projects)
+    return name or getattr(request, "id", "") or getattr(request, "host", ""), name.rpartition("/")[
+        0
+    ]  # secrets begin with their project
+
+
+def _job_subject(state: State, id: str, uid: int) -> tuple[str, str]:
+    job = state.job_of(uid) if uid else state.jobs.get(id)
+    return (job.id, job.spec.project) if job else (id or f"uid {uid}", "")
+
+
+def _relayed_uid(request: api.ReadExecutor) -> int:
+    """Return the uid of the job of a relayed call; 0 if it has none. Raises InvalidArgument."""
+    if request.method not in REPLIES:
+        raise InvalidArgument(f"method = {request.method[:80]}: is not relayed; use one of {', '.join(REPLIES)}")
+    kind = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name[request.method].input_type.name
+    try:
+        message = getattr(pb, kind).FromString(request.request)
+    except DecodeError as error:
+        raise InvalidArgument(f"request: cannot be parsed ({error})") from None
+    return int(field(message, rights.RIGHTS[f"Executor/{request.method}"].uid, 0))
+
+
+async def find_job(reader: StateReader, id: str, uid: int) -> Job:
+    """Return a job by its uid or, if that is 0, by its id. Raises NotFound."""
+    if job := reader.state.job_of(uid) if uid else reader.state.jobs.get(id):
+        return job
+    state = await reader.read()
+    if id or not uid:
+        return (await reader.find(state, id, uid))[1]
+    if job := state.job_of(uid) or (await reader.archived("", uid) or state).job_of(uid):
+        return job
+    raise NotFound(f"job with uid {uid} not found: it was deleted")
+
+
+def check_placed(state: State, executor: Principal, request: Any) -> None:
+    """Raise PermissionDenied unless the attempt for which an executor calls is placed on it now."""
+    if type(request) is api.FindOutputs:
+        _check_has_inputs(state, executor, request)
+        return
+    holder = getattr(request, "holder", None) or api.Holder("", request.uid, MASTER, request.attempt)
+    for row in state.placements_on(state.names.get(executor.name, "")):
+        if (row.uid, row.attempt) == (holder.uid, holder.attempt):
+            left = (index for index in range(row.start, row.stop) if row.left >> (index - row.start) & 1)
+            names = (MASTER if row.group == MASTER_GROUP else f"{row.group}/{index}" for index in left)
+            if holder.name in names:
+                return
+    raise PermissionDenied(
+        f"attempt {holder.attempt} of {holder.name[:128] or 'the job master'} of the job with uid {holder.uid} is "
+        f"not placed on {executor}"
+    )
+
+
+def _check_has_inputs(state: State, executor: Principal, request: api.FindOutputs) -> None:
+    row = state.placements.get(request.placement)
+    if row is not None and (row.uid, row.executor) == (request.uid, state.names.get(executor.name)):
+        files = group_spec(state.jobs[row.job_id], state.groups[row.uid, row.group]).files
+        if files is not None and any(source.group == request.group for source in files.outputs_of):
+            return
+    raise PermissionDenied(f"no task with the outputs of group {request.group[:128]} is placed on {executor}")
+
+
+def check_hello(state: State, executor: Principal, hello: pb.Hello, *, is_auth_required: bool) -> None:
+    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any.
+
+    Until authentication is required, names are not proven anyway. An executor can then take the name in its new
+    certificate, and its running incarnation can go on and report under the former one."""
+    if executor.kind != EXECUTOR or executor.proof != "certificate":
+        return
+    if hello.name != executor.name and (is_auth_required or not hello.incarnation):
+        raise PermissionDenied(
+            f"name = {hello.name[:128]}: is not the name in the certificate, {executor.name}; "
+            f"{_how_to_keep(hello.name[:128])}"
+        )
+    if is_auth_required and (known := state.executors.get(hello.uid)) is not None and known.name != hello.name:
+        raise PermissionDenied(
+            f"the data directory belongs to executor {known.name}, and the certificate to {executor.name}; "
+            f"{_how_to_keep(known.name)}; or use an empty data directory, without the stored results and logs"
+        )
+
+
+def _how_to_keep(name: str) -> str:
+    return (
+        f"start it with --name {name} and a certificate or token for that name (`tiflow cert issue DIR {name} --kind "
+        f"executor --host HOST`, or `tiflow executor token --name {name}`)"
+    )
+
+
+def field(request: Any, path: str, default: Any) -> Any:
+    return _getter(path)(request) if path else default
+
+
+_getter = cache(attrgetter)
+
+
+def check_new(state: State, principal: Principal, request: Any, project: str, share: float, *, is_job: bool) -> None:
+    """Refuse work that would take what other projects need: the id of their next run, or room in the masters."""
+    id = request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", "")
+    if schedule := state.schedules.get(schedule_of(id[:ID_CHARS_MAX])):
+        principal.check_sees(schedule.spec.project, f"id = {id[:ID_CHARS_MAX]} (reserved for runs of a schedule)")
+    is_schedule = type(request) is api.CreateSchedule and request.name not in state.schedules
+    try:
+        check_share(state, project, share, is_job=is_job, is_schedule=is_schedule)
+    except ResourceExhausted:
+        if not _is_repeated(state, request):
+            raise
+
+
+def _is_repeated(state: State, request: Any) -> bool:
+    """Whether the request has taken effect before, so that a refusal would be wrong."""
+    if type(request) is api.AddGroup:
+        return (job := state.job_of(request.uid)) is not None and request.number <= job.added
+    client, number = parse_token(getattr(request, "token", ""))
+    if (known := state.submissions.get(client)) is None or known.number != number:
+        return False
+    return bool(known.id == (request.spec.id if hasattr(request, "spec") else getattr(request, "new_id", known.id)))
+
+
+def _in_own_project(principal: Principal, spec: JobSpec) -> JobSpec:
+    project = _own_project(principal, spec.project)
+    return spec if project == spec.project else replace(spec, project=project)
+
+
+def _own_project(principal: Principal, project: str) -> str:
+    if project == DEFAULT_PROJECT and not principal.sees(DEFAULT_PROJECT):
+        if len(principal.projects) > 1:
+            raise InvalidArgument(f"project: is missing; set it to one of {', '.join(principal.projects)}")
+        return principal.projects[0]
+    principal.check_sees(project, f"project = {project[:128]}")
+    return project

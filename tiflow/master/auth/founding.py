@@ -1,0 +1,181 @@
+"""How the masters of a new cluster get one CA without a token, if `[security] open-join` is on.
+
+The founder is the peer whose address sorts first. It creates the CA, and starts as usual. Each other peer asks the
+founder for the CA before it opens its own ports, and trusts the first certificate that it sees there. Raft forms a
+cluster only when all peers are connected, so no peer has to be admitted after that.
+
+The hour belongs to one CA, which the master has created or received here. A CA that somebody has copied into the
+data directory may be that of an old cluster, so it starts no hour, and is never given to anybody.
+"""
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+from tiflow.config.master import MasterConfig
+from tiflow.config.security import OWN_TLS, has_own_authority
+from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
+from tiflow.master.auth.identity import DAYS
+from tiflow.raft.identity import read_identity
+from tiflow.rpc import api
+from tiflow.rpc.to_masters import MasterChannel
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.security.certificates import is_key_of, new_authority
+from tiflow.security.files import write_file
+from tiflow.security.tls import shown_authorities, trust_on_first_use
+
+FILE_NAME = "open-join.json"
+OPEN_JOIN_MS = ClusterLimits().open_join_ms
+CALL_S = 3.0
+RETRY_S = 0.5
+
+log = structlog.get_logger()
+
+
+class Founding(Struct, frozen=True):
+    """What a master remembers from its first start, so that a restart does not begin the hour again."""
+
+    secret: bytes  #: by which the founder recognizes a repeated request of this master
+    until_ms: int = 0  #: wall clock at which joining closes, by the founder; 0: this master still waits for the CA
+    authority: bytes = b""  #: the certificate of that CA as PEM; empty if the settings name the CA
+    admitted: dict[str, bytes] = {}  #: on the founder: the SHA-256 of each admitted peer's secret, by its address
+    has_closed: bool = False  #: keeps joining closed even if this master later loses its log
+
+    def is_open(self, now_ms: int) -> bool:
+        # The lower bound ends an hour that began while the clock was far ahead, and allows for small corrections.
+        return not self.has_closed and self.until_ms - 2 * OPEN_JOIN_MS < now_ms < self.until_ms
+
+
+def founder_of(config: MasterConfig) -> str:
+    return min(config.raft.peers, default=config.advertise_addr)
+
+
+def prepare(config: MasterConfig) -> Founding | None:
+    """Create the CA of a new cluster, or wait until this master has it.
+
+    Returns:
+        None if this master must not open joining: the setting is off or was off at the first start, joining was
+        closed, or the CA is a copy.
+
+    Raises:
+        FailedPrecondition: A file is damaged, or a master with data has no CA.
+        OSError: The data directory cannot be written.
+    """
+    if not config.security.opens_join:
+        return None
+    if read_identity(Path(config.data_dir, "raft")) is None:
+        _begin(config)
+    elif len(config.raft.peers) > 1 and _lacks_authority(config):
+        raise FailedPrecondition(
+            f"data-dir = {config.data_dir}: has the data of a cluster, but not its CA; {_copy_remedy(config)}. If "
+            "no master has these files, create them once with `tiflow cert ca DIR`"
+        )
+    founding = _load(config)
+    if founding is None or founding.has_closed or not founding.until_ms:
+        return None
+    if founding.authority != _own_authority(config):
+        return None
+    return founding
+
+
+def _begin(config: MasterConfig) -> None:
+    """Do what remains of the first start. A crash at any point lets the next start continue."""
+    founding = _load(config)
+    if founding is None:
+        # The secret is saved before it is sent, so that a crash cannot use up the single admission.
+        founding = Founding(os.urandom(32))
+        save(config, founding)
+    if config.security.ca_path and not founding.until_ms:
+        save(config, Founding(founding.secret, _in_an_hour_ms()))
+    _wait_for_authority(config, founding.secret)
+
+
+def _in_an_hour_ms() -> int:
+    return time.time_ns() // 1_000_000 + OPEN_JOIN_MS
+
+
+def save(config: MasterConfig, founding: Founding) -> None:
+    write_file(Path(config.data_dir, FILE_NAME), msgspec.json.encode(founding))
+
+
+def _copy_remedy(config: MasterConfig) -> str:
+    target = Path(config.data_dir, OWN_TLS)
+    return f"create {target}, and copy {OWN_TLS}/ca.pem and {OWN_TLS}/ca-key.pem from another master into it"
+
+
+def _load(config: MasterConfig) -> Founding | None:
+    path = Path(config.data_dir, FILE_NAME)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Founding)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise FailedPrecondition(f"{path}: is damaged ({error}); start this master with --no-open-join") from None
+
+
+def _lacks_authority(config: MasterConfig) -> bool:
+    return not config.security.ca_path and not has_own_authority(config.data_dir)
+
+
+def _own_authority(config: MasterConfig) -> bytes:
+    if config.security.ca_path or _lacks_authority(config):
+        return b""
+    return Path(config.data_dir, OWN_TLS, "ca.pem").read_bytes()
+
+
+def _wait_for_authority(config: MasterConfig, secret: bytes) -> None:
+    founder = founder_of(config)
+    while _lacks_authority(config):
+        try:
+            if Path(config.data_dir, OWN_TLS, "ca.pem").exists():  # `_install` writes the key first
+                raise FailedPrecondition(f"data-dir = {config.data_dir}: has {OWN_TLS}/ca.pem, but not its key")
+            if founder == config.advertise_addr:
+                _check_no_peer_runs(config)
+                _install(config, secret, api.Admission(*new_authority(DAYS), _in_an_hour_ms()))
+            else:
+                _install(config, secret, _ask_founder(config, founder, secret))
+                log.warning("master_joined", founder=founder, how="without a token")
+        except Unavailable as error:
+            reason = f"{error}; start that master, which creates the CA of a new cluster"
+            log.warning("join_waits", throttle="unavailable", reason=reason)
+            time.sleep(RETRY_S)
+        except InvalidArgument as error:
+            log.warning("join_waits", throttle="other_peers", reason=str(error))
+            time.sleep(4 * RETRY_S)
+        except TiflowError as error:
+            reason = (
+                f"{error}. To join a cluster that is running, {_copy_remedy(config)}. To begin a new cluster, "
+                "stop all masters, delete their data directories, and start them again"
+            )
+            log.warning("join_waits", throttle="refused", reason=reason)
+            time.sleep(4 * RETRY_S)
+
+
+def _check_no_peer_runs(config: MasterConfig) -> None:
+    """Raise FailedPrecondition if a peer already has a CA: a founder that lost its disk must not create another."""
+    for peer in config.raft.peers:
+        if peer == config.advertise_addr:
+            continue
+        with suppress(OSError):
+            shown_authorities(peer)
+            raise FailedPrecondition(f"the master {peer} already has a CA, and this one has none")
+
+
+def _ask_founder(config: MasterConfig, founder: str, secret: bytes) -> api.Admission:
+    with MasterChannel([founder], CALL_S, tls=trust_on_first_use([founder]), anonymous=True) as channel:
+        admission = channel.call(api.AdmitMaster(config.advertise_addr, secret))
+    if not is_key_of(admission.authority_key, admission.authority):
+        raise FailedPrecondition(f"{founder} has not answered with a valid CA")
+    return admission
+
+
+def _install(config: MasterConfig, secret: bytes, admission: api.Admission) -> None:
+    save(config, Founding(secret, admission.until_ms, admission.authority))
+    directory = Path(config.data_dir, OWN_TLS)
+    write_file(directory / "ca-key.pem", admission.authority_key)
+    write_file(directory / "ca.pem", admission.authority, mode=0o644)

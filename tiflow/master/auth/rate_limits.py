@@ -1,0 +1,89 @@
+"""Limits for each principal, so that one caller cannot slow down the others.
+
+A call above a limit waits. It is refused, and its client repeats it, only if too much is waiting already.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable
+from time import monotonic
+
+from tiflow.errors import Throttled
+from tiflow.rpc.server import Uploads
+from tiflow.security.principal import TASK, Principal
+
+CALLS_MAX = 64  #: that are processed at the same time
+WAITING_MAX = 1_024  #: calls, including those
+BYTES_MAX = 32 << 20  #: of these calls
+CALLS_PER_S, SUBMISSIONS_PER_S = 20_000, 2_000
+BURST_S = 1.0  #: the rates are averages over this time
+
+
+class Allowance:
+    """What one principal uses. Rates follow the generic cell rate algorithm (ITU-T I.371)."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[asyncio.Future[None]] = deque()  # a semaphore would cost more than all other checks
+        self.uploads = Uploads()
+        self._calls = self._bytes = 0
+        self._call_due_s = self._submission_due_s = 0.0
+
+    def enter(self, size_bytes: int, *, submits: bool) -> Awaitable[None] | None:
+        """Count a call, which must end with `leave`. Return what it must await first, if anything; if that is
+        canceled, the call has left. Raises Throttled."""
+        if self._calls >= WAITING_MAX or self._bytes + size_bytes > BYTES_MAX:
+            raise Throttled(
+                f"a caller may have at most {WAITING_MAX} requests with {BYTES_MAX >> 20} MiB under way, and this "
+                f"one has {self._calls} with {self._bytes >> 20} MiB; send fewer at once"
+            )
+        self._calls += 1
+        self._bytes += size_bytes
+        now_s = monotonic()
+        due_s = self._call_due_s = (now_s if now_s > self._call_due_s else self._call_due_s) + 1 / CALLS_PER_S
+        if submits:
+            self._submission_due_s = max(self._submission_due_s, now_s) + 1 / SUBMISSIONS_PER_S
+            due_s = max(due_s, self._submission_due_s)
+        if self._calls <= CALLS_MAX and due_s <= now_s + BURST_S:
+            return None
+        turn = asyncio.get_running_loop().create_future()
+        if self._calls > CALLS_MAX:
+            self._waiting.append(turn)
+        else:
+            turn.set_result(None)
+        return self._wait(turn, due_s - BURST_S, size_bytes)
+
+    async def _wait(self, turn: asyncio.Future[None], until_s: float, size_bytes: int) -> None:
+        try:
+            await asyncio.shield(turn)
+            await asyncio.sleep(until_s - monotonic())
+        except BaseException:
+            if not turn.done():
+                self._waiting.remove(turn)
+            self.leave(size_bytes)
+            raise
+
+    def leave(self, size_bytes: int) -> None:
+        self._calls -= 1
+        self._bytes -= size_bytes
+        if self._waiting and self._calls - len(self._waiting) < CALLS_MAX:
+            self._waiting.popleft().set_result(None)
+
+    def is_idle(self, now_s: float) -> bool:
+        return not (self._calls or self.uploads.count) and max(self._call_due_s, self._submission_due_s) <= now_s
+
+
+class Limits:
+    """The allowances of the active principals. Tokens with the same name share one, and so do the tasks of a
+    project."""
+
+    def __init__(self, project_share: float) -> None:
+        self.project_share = project_share  #: see `MasterSecurity`
+        self._allowances: dict[tuple[str, str], Allowance] = {}
+
+    def of(self, principal: Principal) -> Allowance:
+        key = principal.kind, principal.projects[0] if principal.kind == TASK else principal.name
+        return self._allowances.get(key) or self._allowances.setdefault(key, Allowance())
+
+    def forget_idle(self) -> None:
+        now_s = monotonic()
+        self._allowances = {key: one for key, one in self._allowances.items() if not one.is_idle(now_s)}

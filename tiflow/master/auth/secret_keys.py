@@ -1,0 +1,75 @@
+"""The keys that encrypt the secrets of jobs. They are files beside the log, and in no snapshot or backup."""
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import structlog
+
+from tiflow.errors import Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+from tiflow.security.files import write_file
+
+KEY_BYTES = 32
+PEER_S = 1.0
+
+log = structlog.get_logger()
+
+
+class SecretKeys:
+    """A key is used only when a majority of the masters has it, so that each later leader can get it. `peers` are the
+    addresses of the other masters."""
+
+    def __init__(self, directory: Path, peers: Sequence[str], channels: Channels) -> None:
+        self._directory = directory
+        self._peers = peers
+        self._channels = channels
+        self.known = self._load()  #: by id
+
+    async def shared(self) -> tuple[str, bytes]:
+        """Return the id of a key, and the key. The first call in a cluster draws it. Raises Unavailable."""
+        key = self.known[min(self.known)] if self.known else os.urandom(KEY_BYTES)
+        await self.store(key)
+        calls = (self._channels.ask(peer, api.WriteSecretKey(key), timeout_s=PEER_S) for peer in self._peers)
+        if 2 * (await asyncio.gather(*calls, return_exceptions=True)).count(None) < len(self._peers):
+            raise Unavailable("the key of the secrets cannot be stored on a majority of the masters; try again")
+        return _id(key), key
+
+    async def store(self, key: bytes) -> None:
+        """Raises Unavailable."""
+        self.known[_id(key)] = key  # also without a file, a leader needs it for tasks
+        try:
+            if _id(key) not in await asyncio.to_thread(self._load):
+                await asyncio.to_thread(write_file, self._directory / _id(key), key)
+        except OSError as error:
+            reason = f"{self._directory}: cannot be written ({error.strerror}); check its owner, and the free space"
+            log.error("secret_key_not_stored", throttle="secret_key", reason=reason)
+            raise Unavailable(reason) from None
+
+    async def fetch(self, ids: Collection[str]) -> None:
+        """Get missing keys from the other masters, or from files that were copied here."""
+        if set(ids) - self.known.keys():
+            self.known |= await asyncio.to_thread(self._load)
+            await asyncio.gather(*(self._ask(peer, id) for id in ids if id not in self.known for peer in self._peers))
+
+    async def _ask(self, peer: str, id: str) -> None:
+        with suppress(grpc.RpcError, Unavailable):
+            if key := await self._channels.ask(peer, api.ReadSecretKey(id), timeout_s=PEER_S):
+                await self.store(key)
+
+    def _load(self) -> dict[str, bytes]:
+        keys = {}
+        for path in self._directory.glob("[0-9a-f]" * 16):
+            with suppress(OSError):
+                if _id(key := path.read_bytes()) == path.name:  # else it is damaged, and is fetched again
+                    keys[path.name] = key
+        return keys
+
+
+def _id(key: bytes) -> str:
+    return hashlib.sha256(key).hexdigest()[:16]

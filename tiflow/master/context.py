@@ -1,0 +1,132 @@
+"""The base class of a master's services: access to the leader, its current state, and jobs wherever they are kept."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+
+from tiflow.errors import InvalidArgument, NotFound, NotLeader
+from tiflow.master.archive.archive import Archive
+from tiflow.master.leader.term import Leader
+from tiflow.raft.node import RaftNode, ReadStart
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.security.principal import Principal
+
+ID_CHARS_MAX = 128
+#: whether the current request is answered from this master's own copy, with or without a leader
+reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
+current_principal: ContextVar[Principal | None] = ContextVar("current_principal", default=None)
+
+
+class StateReader:
+    """Reads the replicated state and the archive. On a follower, methods raise `NotLeader` with its leader's
+    address."""
+
+    def __init__(self, name: str, raft: RaftNode, machine: Machine) -> None:
+        self._name = name
+        self._raft = raft
+        self._machine = machine
+        self._leader: Leader | None = None
+        self._archive: Archive | None = None
+        self.stale_archive: Callable[[], Archive | None] = lambda: None
+        self.restoring = False  #: whether this master is elected, but first takes over the jobs of a lost cluster
+        raft.on_applied(self._on_applied)
+        machine.on_changed = self._on_changed
+
+    def set_leader(self, leader: Leader | None, archive: Archive | None = None) -> None:
+        if self._leader is not None:
+            self._leader.watchers.end_term()
+        self._leader, self._archive = leader, archive
+        self._on_applied()
+
+    def _on_changed(self, uid: int) -> None:
+        if self._leader is not None:
+            self._leader.watchers.note_change(uid)
+
+    def _on_applied(self) -> None:
+        if self._leader is not None:
+            self._leader.members.notify()
+            self._leader.watchers.notify()
+
+    @property
+    def leader(self) -> Leader:
+        """The `Leader` of the current term. Raises NotLeader if this master is not the leader."""
+        if self._leader is None or not self._raft.is_leader:
+            leader = self._raft.leader
+            address = leader.address if leader is not None and leader.name != self._name else None
+            raise NotLeader(address)
+        return self._leader
+
+    @property
+    def reading_leader(self) -> Leader | None:
+        """Like `leader`, but None on a follower that answers a stale read."""
+        return self._leader if reads_stale.get() else self.leader
+
+    @property
+    def archive(self) -> Archive | None:
+        return self._archive or (self.stale_archive() if reads_stale.get() else None)
+
+    @property
+    def state(self) -> State:
+        """The state as this master has applied it. It may be stale; see `read`."""
+        return self._machine.state
+
+    def executor_clocks_ms(self) -> dict[str, int]:
+        """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
+        sessions = self._leader.sessions if self._leader is not None else {}
+        return {name: sessions[uid].clock_offset_ms for name, uid in self.state.names.items() if uid in sessions}
+
+    def unhealthy_executors(self) -> dict[str, str] | None:
+        """Return the reasons by name; None on a follower."""
+        if self._leader is None:
+            return None
+        sessions = ((name, self._leader.sessions.get(uid)) for name, uid in self.state.names.items())
+        return {name: session.unhealthy for name, session in sessions if session and session.unhealthy}
+
+    def begin_read(self) -> ReadStart:
+        """See `RaftNode.begin_read`."""
+        return self._raft.begin_read()
+
+    async def read(self, start: ReadStart | None = None) -> State:
+        """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
+        if reads_stale.get():
+            return self._machine.state
+        _ = self.leader
+        await self._raft.barrier(start)
+        _ = self.leader  # a move of the metadata ends a `Leader` within its term, and without one there is no archive
+        return self._machine.state
+
+    async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
+        """Return a job and the state that contains it: the current one, or one from the archive. With `uid` 0 it is
+        the newest job with this id. Raises NotFound, and Unavailable if the job may be in a database that does not
+        answer. Raises PermissionDenied if the id has passed to a project that the caller may not see."""
+        found = await self._find(state, job_id, uid)
+        if (principal := current_principal.get()) is not None and principal.projects:
+            principal.check_sees(found[1].spec.project, f"job {job_id}")
+        return found
+
+    async def _find(self, state: State, job_id: str, uid: int) -> tuple[State, Job]:
+        if not 0 < len(job_id) <= ID_CHARS_MAX:
+            raise InvalidArgument(f"id: must have 1 to {ID_CHARS_MAX} characters, got {len(job_id)}")
+        job = state.jobs.get(job_id)
+        if job is not None and uid in (0, job.uid):
+            return state, job
+        archived = await self.archived(job_id, uid)
+        if archived is not None:
+            return archived, archived.jobs[job_id]
+        job = state.jobs.get(job_id)  # it may have been unarchived in the meantime
+        if job is not None and uid in (0, job.uid):
+            return state, job
+        if job is not None:
+            raise NotFound(f"job {job_id} with uid {uid} was deleted; a newer job has the same id")
+        raise job_not_found(job_id)
+
+    async def archived(self, job_id: str, uid: int = 0) -> State | None:
+        """Return a state that contains only this archived job; None if there is none. Raises Unavailable if the
+        metadata database does not answer."""
+        _ = self.reading_leader
+        return await self.archive.job(job_id, uid) if self.archive is not None else None
+
+
+def job_not_found(job_id: str) -> NotFound:
+    return NotFound(f"job {job_id} not found; `tiflow job list` lists the jobs")

@@ -1,0 +1,116 @@
+"""Tracks tasks that wait for other jobs: in the leader's memory, in monotonic time.
+
+A client that runs in a task sends the identity of the task when it follows a job or adds calls to a pool. While it
+does so and the job has unfinished tasks, the waiting task is blocked: it holds no slot, so that the tasks it waits
+for can run. Only the result is logged (BlockTasks). A new leader keeps tasks blocked until clients have had time to
+contact it.
+"""
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from tiflow.errors import ResourceExhausted
+from tiflow.rpc.api import Task
+from tiflow.sched.apply.tasks import blocked_tasks
+from tiflow.sched.state.commands import BlockTasks
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.room import blocked_max
+from tiflow.spec.model import JobSpec
+
+#: a client that is silent for this time no longer waits, in seconds; while it waits, it sends something every 5 s
+WAIT_TTL_S = 7.0
+BLOCK_DELAY_S = 0.05  #: a task must wait this long before it is blocked, in seconds
+
+#: job uid, group, index and attempt of the waiting task; uid of the job that it waits for
+_Key: TypeAlias = tuple[int, str, int, int, int]
+
+
+class _Wait(Struct):
+    placement: int
+    index: int
+    job_uid: int  #: uid of the job that the task waits for
+    until_s: float
+    idle_s: float  #: when that job was last seen without unfinished tasks
+    refused: bool = False
+
+
+class Waits:
+    """The tasks that wait for other jobs. `clock` returns monotonic seconds."""
+
+    def __init__(self, cluster_id: str, clock: Callable[[], float]) -> None:
+        self._cluster_id = cluster_id
+        self._clock = clock
+        self._began_s = clock()
+        self._waits: dict[_Key, _Wait] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._waits)
+
+    def record_wait(self, state: State, task: Task, job_uid: int) -> None:
+        """Record that a client in `task` follows a job. Raises ResourceExhausted if too many tasks already wait."""
+        if task.cluster_id != self._cluster_id:
+            return
+        key = (task.job_uid, task.group, task.index, task.attempt, job_uid)
+        now_s = self._clock()
+        wait = self._waits.get(key)
+        if wait is None:
+            for placement in state.placements_of(task.job_uid):
+                same = (placement.group, placement.attempt) == (task.group, task.attempt)
+                if same and placement.start <= task.index < placement.stop:
+                    self._waits[key] = _Wait(placement.id, task.index, job_uid, now_s + WAIT_TTL_S, now_s)
+            return
+        wait.until_s = now_s + WAIT_TTL_S
+        if wait.refused:
+            raise ResourceExhausted(
+                f"task {task.index} of group {task.group} cannot wait for other tasks: the limit of waiting tasks on "
+                "its executor (100 plus one per slot) is reached, and no slot is free; let fewer tasks wait at a time"
+            )
+
+    def inherit_priority(self, state: State, task: Task, spec: JobSpec) -> JobSpec:
+        """Return the spec with at least the priority of the job whose task submits it. Otherwise more tasks of the
+        submitting job would start first, and wait as well."""
+        job = state.job_of(task.job_uid) if task.cluster_id == self._cluster_id else None
+        return replace(spec, priority=max(spec.priority, job.spec.priority)) if job is not None else spec
+
+    def changes(self, state: State) -> list[BlockTasks]:
+        """Return the commands that block exactly the tasks that wait. O(waits + running tasks on executors with
+        blocked tasks)."""
+        now_s = self._clock()
+        rows = (row for executor in state.tasks_blocked for row in state.placements_on(executor) if row.blocked)
+        blocked = {row.id: set(blocked_tasks(row)) for row in rows}
+        new: dict[str, int] = {}  #: by executor: number of tasks that will be blocked now
+        starting = now_s < self._began_s + WAIT_TTL_S
+        wanted = {id: set(tasks) if starting else set[int]() for id, tasks in blocked.items()}
+        for key, wait in list(self._waits.items()):
+            placement = state.placements.get(wait.placement)
+            if placement is None or not placement.left >> (wait.index - placement.start) & 1 or now_s >= wait.until_s:
+                del self._waits[key]
+            elif not _has_unfinished_tasks(state, wait.job_uid):
+                wait.idle_s = now_s
+            elif now_s >= wait.idle_s + BLOCK_DELAY_S:
+                tasks = wanted.setdefault(placement.id, set())
+                if wait.index not in tasks | blocked.get(placement.id, set()):
+                    executor = placement.executor
+                    count = state.tasks_blocked.get(executor, 0) + new.get(executor, 0)
+                    if count >= blocked_max(state, state.executors[executor]):
+                        # a job whose tasks have all been placed will end anyway
+                        wait.refused = wait.job_uid in state.waiting
+                        continue
+                    new[executor] = new.get(executor, 0) + 1
+                tasks.add(wait.index)
+        return [
+            BlockTasks(id, tuple(sorted(tasks)))
+            for id, tasks in sorted(wanted.items())
+            if tasks != blocked.get(id, set())
+        ]
+
+
+def _has_unfinished_tasks(state: State, uid: int) -> bool:
+    """Whether the job has unfinished tasks. An open pool may have none at the moment."""
+    job = state.job_of(uid)
+    if job is None or job.ended_at_ms:
+        return False
+    return not job.spec.open or job.spec.durable or job.paused or uid in state.of_job or uid in state.waiting

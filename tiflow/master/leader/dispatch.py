@@ -1,0 +1,289 @@
+"""Messages that tell executors which tasks to run, which to stop, and which hold no slot."""
+
+import asyncio
+from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
+from hashlib import sha256
+from typing import Any, TypeAlias
+
+import structlog
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.base.parts import in_parts
+from tiflow.daemon.pacing import in_slices
+from tiflow.framework.port import DRAINED, PAUSED, UPDATED
+from tiflow.master.leader.job_faults import Faults
+from tiflow.master.leader.leases import SMALL_CLUSTER
+from tiflow.master.leader.session import Session, revoked_tasks
+from tiflow.master.leader.task_times import is_small
+from tiflow.master.leader.traces import Traces
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.apply.access import missing_secret, secret_sources
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.tasks import blocked_tasks
+from tiflow.sched.plan.duties import recalled
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Deleted, Group, Job, Placement, group_spec
+from tiflow.security.principal import STRANGER, Caller
+from tiflow.spec.items import items_slice
+from tiflow.spec.model import MASTER_GROUP, Attachment, GroupSpec, Python
+
+DROP_DELAY_S = 0.2  #: groups that are dropped within this time share a message
+CHANGED_RECORDS_MAX = 1_000  #: maximum number of changed jobs per message
+#: maximum size of a message, unless one assignment is larger; gRPC's limit is 16 MiB
+ASSIGNMENTS_BYTES = 4 << 20
+
+#: returns the values of the secrets of a job, by variable, for an executor
+Reveal: TypeAlias = Callable[[Job, dict[str, str], Caller], dict[str, str]]
+_NOBODY = Caller(STRANGER)
+
+log = structlog.get_logger()
+
+
+class Orders:
+    """Sends messages about tasks during one term. `sessions` are the leader's, by executor uid; `spawn` runs a
+    coroutine until the term ends."""
+
+    def __init__(
+        self,
+        term: int,
+        machine: Machine,
+        sessions: Mapping[str, Session],
+        faults: Faults,
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        traces: Traces | None = None,
+        is_auth_required: Callable[[], bool] = lambda: False,
+        reveal: Reveal = lambda job, names, caller: {},
+        keys: Container[str] | None = None,
+    ) -> None:
+        self.keys = keys  #: see `missing_secret`
+        self._is_auth_required = is_auth_required
+        self._reveal = reveal
+        self._sent_access = is_auth_required(), machine.state.access.revoked_revision
+        self._traces = traces
+        self._term = term
+        self._machine = machine
+        self._sessions = sessions
+        self._faults = faults
+        self._spawn = spawn
+        self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
+        self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
+        self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
+        self._revoked: set[int] = set()  #: uids of closed jobs whose tasks were revoked
+        self._recalled: set[int] = set()  #: ids of placements that drained executors were told to stop
+        self._interrupted: set[int] = set()  #: ids of placements that were revoked because of `interruption`
+
+    def dispatch(self, placed: tuple[Placement, ...]) -> None:
+        """Send placements to their executors."""
+        batches: dict[str, list[Placement]] = {}
+        for placement in placed:
+            batches.setdefault(placement.executor, []).append(placement)
+        for uid, placements in batches.items():
+            session = self._sessions.get(uid)
+            if session is not None and session.incarnation == placements[0].incarnation:
+                self.assign(session, placements)
+
+    def assign(self, session: Session, placements: Iterable[Placement]) -> None:
+        assignments, state = [], self._machine.state
+        for placement in placements:
+            self._executors_of.setdefault(placement.uid, set()).add(session.executor_uid)
+            try:
+                job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
+                if missing_secret(state, job, group, self.keys):
+                    self._spawn(self._faults.release_tasks(placement))
+                    continue
+                message = assignment(state, placement, self._reveal, session.caller)
+                if self._traces:
+                    message.traceparents.update(self._traces.assign(placement))
+                assignments.append(message)
+            except Exception as error:  # noqa: BLE001  the error affects only this job
+                self._spawn(self._faults.fail_tasks(placement, error))
+        for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):
+            session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term, assignments=part)))
+
+    def access(self) -> pb.Access:
+        revision = self._machine.state.access.revoked_revision
+        return pb.Access(is_required=self._is_auth_required(), revoked_revision=revision)
+
+    def send_access(self) -> None:
+        """Tell executors of a revocation, which ends their tickets."""
+        if (now := (self._is_auth_required(), self._machine.state.access.revoked_revision)) != self._sent_access:
+            self._sent_access = now
+            self._spawn(self._send_access())
+
+    async def _send_access(self) -> None:
+        async for session in in_slices([one for one in self._sessions.values() if one.key]):
+            session.send(pb.LeaderMessage(access=self.access()))
+
+    def send_ended_jobs(self) -> None:
+        """Tell executors which jobs have ended, so that they end the worker processes of these jobs. An executor that
+        misses the message ends them after a long idle time."""
+        while changed := self._machine.state.changed_since(self._sent_revision, CHANGED_RECORDS_MAX):
+            self._sent_revision = changed[-1].mod_revision
+            ended: dict[str, list[int]] = {}
+            for uid in {record.uid for record in changed if isinstance(record, Deleted) or record.ended_at_ms}:
+                for executor in self._executors_of.pop(uid, ()):
+                    ended.setdefault(executor, []).append(uid)
+            if ended:
+                self._spawn(self._send_ended(ended))
+
+    async def _send_ended(self, ended: dict[str, list[int]]) -> None:
+        async for executor in in_slices(list(ended)):
+            if session := self._sessions.get(executor):
+                session.send(pb.LeaderMessage(ended=pb.Ended(job_uids=sorted(ended[executor]))), urgent=False)
+
+    async def send_deleted(self, deleted: pb.Deleted) -> None:
+        """Tell all executors to remove data. In a large cluster, the message waits for their next lease."""
+        send = Session.queue if len(self._sessions) > SMALL_CLUSTER else Session.send
+        async for session in in_slices(list(self._sessions.values())):
+            send(session, pb.LeaderMessage(deleted=deleted))
+
+    def drop_groups(self, uid: int, groups: list[str]) -> None:
+        """Tell executors soon to remove the data of some groups. An executor that misses the message keeps it until
+        the job is deleted."""
+        if not self._dropped:
+            self._spawn(self._send_dropped())
+        self._dropped.setdefault(uid, []).extend(groups)
+
+    async def _send_dropped(self) -> None:
+        await asyncio.sleep(DROP_DELAY_S)
+        dropped, self._dropped = self._dropped, {}
+        for uid, groups in dropped.items():
+            await self.send_deleted(pb.Deleted(job_uids=[uid], groups=groups))
+
+    def revoke(self, now_ms: int) -> None:
+        """Tell executors which tasks to stop. Call this only when all earlier placements have been dispatched:
+        executors ignore revocations of unknown tasks."""
+        self._revoke_closed()
+        self._interrupt_members()
+        self._recall(now_ms)
+
+    def _revoke_closed(self) -> None:
+        """Revoke the tasks of closed jobs, once per job and term. Later sessions receive this when they open."""
+        closing = self._machine.state.closing
+        for uid in closing:
+            if uid not in self._revoked:
+                self._revoke_job(uid)
+        self._revoked = set(closing)
+
+    def _revoke_job(self, uid: int) -> None:
+        """Tell executors to drop and kill the tasks of a job that was canceled or has failed early."""
+        by_executor: dict[str, list[int]] = {}
+        for placement in self._machine.state.placements_of(uid):
+            by_executor.setdefault(placement.executor, []).append(placement.id)
+        for executor, placements in by_executor.items():
+            if session := self._sessions.get(executor):
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, placements=sorted(placements))))
+
+    def _interrupt_members(self) -> None:
+        """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""
+        state, interrupted = self._machine.state, set()
+        for uid in state.framework:
+            job = state.jobs[state.job_ids[uid]]
+            for placement in state.placements_of(uid) if job.paused or job.outdated_below else ():
+                if not (reason := interruption(job, placement)):
+                    continue
+                interrupted.add(placement.id)
+                if placement.id not in self._interrupted and (session := self._sessions.get(placement.executor)):
+                    revoke = pb.Revoke(term=self._term, placements=[placement.id], reason=reason)
+                    session.send(pb.LeaderMessage(revoke=revoke))
+        self._interrupted = interrupted
+
+    def restart(self, placements: Iterable[Placement], start: int, stop: int, reason: str) -> None:
+        """Tell executors to stop the members [start, stop) of these placements, which then start again. If the
+        message or this leader is lost, they continue; a user can repeat the command."""
+        for placement in placements:
+            chosen = pb.TaskRange(start=max(start, placement.start), stop=min(stop, placement.stop))
+            if chosen.start < chosen.stop and (session := self._sessions.get(placement.executor)):
+                tasks = [pb.RevokedTasks(placement=placement.id, ranges=[chosen])]
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks, reason=reason)))
+
+    def _recall(self, now_ms: int) -> None:
+        """Tell drained executors to stop tasks that are placed elsewhere, with a grace period. The executors report
+        them as canceled, so they wait again. Later sessions receive this when they open."""
+        recalled_now = recalled(self._machine.state, now_ms)
+        for uid, ids in recalled_now.items():
+            placements = [id for id in ids if id not in self._recalled]
+            if placements and (session := self._sessions.get(uid)):
+                revoke = pb.Revoke(term=self._term, placements=placements, reason=DRAINED)
+                session.send(pb.LeaderMessage(revoke=revoke))
+                log.info("placements_recalled", executor_uid=uid, placements=len(placements))
+        self._recalled = {id for ids in recalled_now.values() for id in ids}
+
+    def revoke_tasks(self, uid: int, group: str) -> None:
+        """Tell executors which tasks of a group were revoked. Later sessions receive this when they open."""
+        for placement in self._machine.state.placements_of(uid):
+            session = self._sessions.get(placement.executor)
+            if placement.group == group and placement.revoked and session is not None:
+                tasks = [revoked_tasks(placement)]
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks)))
+
+    def send_blocked(self, session: Session) -> None:
+        """Send an executor the list of its blocked tasks, so that it runs as many additional ones."""
+        tasks = [
+            pb.BlockedTask(placement=row.id, index=index)
+            for row in self._machine.state.placements_on(session.executor_uid)
+            if row.blocked
+            for index in blocked_tasks(row)
+        ]
+        session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term, tasks=tasks)))
+
+
+def interruption(job: Job, placement: Placement) -> str:
+    """Return why a member of a framework job must stop and continue in another attempt; "": it need not."""
+    if job.paused and job.spec.framework:
+        return PAUSED
+    return UPDATED if placement.id < job.outdated_below and placement.group == MASTER_GROUP else ""
+
+
+def assignment(
+    state: State, placement: Placement, reveal: Reveal = lambda *_: {}, executor: Caller = _NOBODY
+) -> pb.Assignment:
+    job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
+    spec = group_spec(job, group)
+    if job.spec.framework:
+        master = job.spec.groups[0]  # workers have its files
+        spec = replace(spec, secrets=secret_sources(job, group), files=master.files, attachments=master.attachments)
+    if group.steps:
+        spec = _with_code_and_inputs(state, job, group, placement)
+    if spec.attachments:
+        needed = tuple(one for one in spec.attachments if one.is_for(placement.start, placement.stop))
+        spec = replace(spec, attachments=needed)
+    full = (1 << (placement.stop - placement.start)) - 1
+    message = pb.Assignment(
+        placement=placement.id,
+        job_id=placement.job_id,
+        job_uid=placement.uid,
+        group=_encode(replace(spec, items=(), count=group.count)),
+        start=placement.start,
+        stop=placement.stop,
+        attempt=placement.attempt,
+        failures=placement.failures,
+        project=job.spec.project,
+    )
+    if job.spec.durable:
+        message.job_key = sha256(f"{job.id} {job.submitted_at_ms} {job.token}".encode()).hexdigest()[:16]
+    if placement.attempt == 1 and is_small(spec):
+        message.tentative = state.active(placement.executor) > state.executors[placement.executor].slots
+    if spec.secrets:
+        message.secrets.update(reveal(job, spec.secrets, executor))
+    if spec.items:
+        message.items = items_slice(spec.items, placement.start, placement.stop)
+    if placement.left != full:
+        message.left = placement.left.to_bytes((full.bit_length() + 7) // 8, "little")
+    return message
+
+
+def _with_code_and_inputs(state: State, job: Job, group: Group, placement: Placement) -> GroupSpec:
+    """Steps have the code of their job master, and their executor fetches the large outcomes that they need."""
+    spec, master, steps = group_spec(job, group), job.spec.groups[0].work, state.steps.of(job.uid)
+    assert isinstance(spec.work, Python)
+    assert isinstance(master, Python)
+    numbers = group.steps[placement.start : placement.stop] if steps.blobs else ()
+    needs = (need for number in numbers for need in steps.steps[number].spec.needs)
+    inputs = map(Attachment, dict.fromkeys(filter(None, map(steps.blobs.get, needs))))
+    work = replace(spec.work, code=master.code)
+    return replace(spec, work=work, attachments=(*spec.attachments, *inputs))
+
+
+_encode = msgpack.Encoder().encode

@@ -1,0 +1,55 @@
+"""A hold, as the leader tracks it: executors get long leases, so that their tasks survive a stop of all masters.
+
+The state has the time that is left, not a deadline, because masters share no clock that can be trusted. Each leader
+counts this time on its monotonic clock from the moment at which it sees the committed hold. Until then it expires no
+lease, and all long leases that it grants end earlier. It logs its progress, so that its successor waits only for the
+rest. Time without a leader is not counted: the hold never ends earlier for a new leader than for the old one.
+"""
+
+from collections.abc import Mapping
+from math import ceil
+
+from tiflow.master.leader.leases import Leases, ttl_within_s
+from tiflow.master.leader.session import Session
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.commands import SetHold
+from tiflow.sched.state.commit import State
+from tiflow.spec.views import HoldInfo
+
+PROGRESS_MS = 5_000  #: interval at which the time that is left is logged
+
+
+class HoldTimer:
+    """The hold during one term. Each method extends `leases` if the state has a new hold."""
+
+    def __init__(self, leases: Leases) -> None:
+        self._leases = leases
+        self._revision = 0
+        self._until_s = float("-inf")
+
+    def grant(self, state: State, now_s: float) -> pb.Hold | None:
+        """Return the long lease for a heartbeat that has just renewed its lease; None: there is no hold."""
+        if state.hold is None:
+            return None
+        ttl_ms = int(ttl_within_s(self._left_s(state, now_s)) * 1_000)
+        return pb.Hold(revision=state.hold.revision, ttl_ms=ttl_ms, masters=state.hold.masters)
+
+    def progress(self, state: State, now_s: float) -> SetHold | None:
+        """Return the command that counts the hold down, if one is due. Must be called before leases are expired."""
+        left_ms = ceil(self._left_s(state, now_s) * 1_000)
+        if state.hold is None or left_ms > max(0, state.hold.left_ms - PROGRESS_MS):
+            return None
+        return SetHold(left_ms, counts_down=state.hold.revision)
+
+    def info(self, state: State, sessions: Mapping[str, Session], now_s: float) -> HoldInfo | None:
+        if state.hold is None:
+            return None
+        confirmed = {uid for uid, session in sessions.items() if session.hold == state.hold.revision}
+        unconfirmed = sorted(one.name for one in state.executors.values() if one.alive and one.uid not in confirmed)
+        return HoldInfo(round(ttl_within_s(self._left_s(state, now_s)), 1), state.hold.masters, tuple(unconfirmed))
+
+    def _left_s(self, state: State, now_s: float) -> float:
+        if state.hold is not None and state.hold.revision != self._revision:
+            self._revision, self._until_s = state.hold.revision, now_s + state.hold.left_ms / 1_000
+            self._leases.hold(self._until_s)
+        return max(0.0, self._until_s - now_s)

@@ -1,0 +1,84 @@
+"""Reads the items of schedules whose specs only name their source: the leader asks an executor at each run."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
+
+import grpc.aio
+
+from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.model import ItemsRead
+from tiflow.spec.items import check_items, items_count
+from tiflow.spec.model import SPEC_BYTES_MAX, GroupSpec, JobSpec
+from tiflow.spec.selectors import matches
+
+READ_TIMEOUT_S = 10.0
+RUN_TIMEOUT_S = 60.0  #: for all groups of a run together
+EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a group
+RUNS_MAX = 12  #: runs whose items are being read or logged; more wait
+PROJECT_RUNS_MAX = 3  #: the same for one project; fewer than the threads with which an executor reads
+
+
+class ItemReader:
+    """Reads items through executors. `sessions` are the uids of the connected ones."""
+
+    def __init__(self, machine: Machine, sessions: Iterable[str], channels: Channels) -> None:
+        self._machine = machine
+        self._sessions = sessions
+        self._channels = channels
+        self._turns = asyncio.Semaphore(RUNS_MAX)
+        self._turns_of: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def read(self, spec: JobSpec) -> AsyncIterator[ItemsRead]:
+        """Provide the items of all groups that name a source. Only a few such blocks run at once, which limits the
+        memory for items.
+
+        Raises:
+            Unavailable: No executor can read the items now.
+            InvalidArgument: They are too large or damaged.
+        """
+        groups = [group for group in spec.groups if group.items_from]
+        if not groups:
+            yield {}
+            return
+        async with self._turns_of.setdefault(spec.project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._turns:
+            try:
+                async with asyncio.timeout(RUN_TIMEOUT_S):
+                    items = await self._read_all(groups)
+            except TimeoutError:
+                raise Unavailable(f"reading the items of all groups took more than {RUN_TIMEOUT_S:g} s") from None
+            yield items
+
+    async def _read_all(self, groups: Iterable[GroupSpec]) -> ItemsRead:
+        items, size = {}, 0
+        for group in groups:
+            reply = await self._ask(group)
+            size += reply.ByteSize()
+            if size > SPEC_BYTES_MAX:
+                raise InvalidArgument(
+                    f"items: must have at most {SPEC_BYTES_MAX} bytes in all groups, got {size} up to group "
+                    f"{group.name}; use directories as items, or split the job"
+                )
+            blocks = tuple(reply.items)
+            check_items(blocks, f"groups.{group.name}.items")
+            items[group.name] = items_count(blocks), blocks
+        return items
+
+    async def _ask(self, group: GroupSpec) -> pb.ReadItemsReply:
+        executors = (self._machine.state.executors.get(uid) for uid in self._sessions)
+        fitting = [one for one in executors if one and one.alive and matches(group.selectors, one.labels)]
+        reason = f"no executor that group {group.name} may run on is connected to read {group.items_from}"
+        request = pb.ReadItemsRequest(glob=group.items_glob, file=group.items_file)
+        for executor in fitting[:EXECUTORS_MAX]:
+            try:
+                stub = self._channels.executor(executor.address)
+                reply: pb.ReadItemsReply = await stub.ReadItems(request, timeout=READ_TIMEOUT_S)
+                return reply
+            except grpc.aio.AioRpcError as error:
+                reason = f"{error.details() or error.code().name} (executor {executor.name})"
+        raise Unavailable(reason)

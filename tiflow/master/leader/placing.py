@@ -1,0 +1,257 @@
+"""Task placement on the leader: commits the plans of `sched.plan` and sends the tasks to the executors."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import chain
+from math import ceil
+from time import monotonic
+from typing import Any
+
+from msgspec.structs import replace
+
+from tiflow.daemon.metrics import Histogram
+from tiflow.errors import TiflowError
+from tiflow.master.leader.avoided import Refusals
+from tiflow.master.leader.dispatch import Orders
+from tiflow.master.leader.job_faults import Faults
+from tiflow.master.leader.leases import SMALL_CLUSTER
+from tiflow.master.leader.sampling import (
+    SAMPLE_MAX,
+    Sampler,
+    near_data,
+    run_anywhere,
+    tasks_for_sample,
+    waiting_groups,
+)
+from tiflow.master.leader.session import Session
+from tiflow.master.leader.task_times import TaskTimes
+from tiflow.master.replica.proposer import Proposer
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.tasks import reusable_slots
+from tiflow.sched.plan.explain import explain
+from tiflow.sched.plan.locality import Holders, no_holders
+from tiflow.sched.plan.plan_budget import Looks
+from tiflow.sched.plan.planner import first_places, plan
+from tiflow.sched.state.commands import PlaceTasks, TaskEvents
+from tiflow.sched.state.model import Group, Job, group_spec
+from tiflow.sched.state.room import room_max
+from tiflow.spec.views import Explanation
+
+TASKS_PER_PLAN_MAX = 10_000
+PLACES_PER_ENTRY_MAX = 32  #: in a large cluster, where each place needs a message of its own
+#: in a large cluster, a plan over all executors is followed by a pause of this many times its duration
+PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
+PLAN_SECONDS = Histogram()  #: of all terms of this process
+
+
+class Placing:
+    """Places tasks during one term. For `sessions` and `spawn` see `Orders`; `is_paused` returns whether placement is
+    paused."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        proposer: Proposer,
+        sessions: Mapping[str, Session],
+        orders: Orders,
+        faults: Faults,
+        is_paused: Callable[[], bool],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self.times = TaskTimes()
+        self.refusals = Refusals()
+        self.holders: Holders = no_holders  #: set by the master
+        self._machine = machine
+        self._proposer = proposer
+        self._sessions = sessions
+        self._orders = orders
+        self._faults = faults
+        self._is_paused = is_paused
+        self._spawn = spawn
+        self._looks = Looks()
+        self._sampler = Sampler(sessions)
+        self._paused_until_s = 0.0  #: see PAUSE_FACTOR
+        self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
+
+    @property
+    def _is_large(self) -> bool:
+        return len(self._sessions) > SMALL_CLUSTER
+
+    def targets(self) -> dict[str, int]:
+        """Return the executors that can take tasks now, and how many tasks each may have in total. Executors that are
+        disconnected, draining, unhealthy or slow to read their messages are left out. So are those that keep failing,
+        unless all do."""
+        state = self._machine.state
+        executors = state.executors
+        able = {
+            uid: room_max(state, executors[uid])
+            for uid, session in self._sessions.items()
+            if uid in executors and session.takes_tasks
+        }
+        if not state.failures:
+            return able
+        now_ms = self._proposer.now_ms()
+        return {uid: room for uid, room in able.items() if not state.excluded_ms(executors[uid], now_ms)} or able
+
+    def _backlog(self, uid: int, group: str) -> int:
+        return self.times.backlog(self._machine.state, uid, group)
+
+    def explain(self, uid: int) -> Iterator[Explanation]:
+        """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
+        return explain(
+            self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog, self._orders.keys
+        )
+
+    def _plan(self, now_ms: int) -> PlaceTasks:
+        state = self._machine.state
+        tasks = tasks_for_sample(state) if self._is_large else 0
+        keys, holders, avoided = self._orders.keys, self.holders, self.refusals.avoided(monotonic())
+        if tasks and (
+            sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
+        ):
+            share = min(len(sample) * ceil(tasks / len(self._sessions)), TASKS_PER_PLAN_MAX)
+            if places := plan(
+                state, now_ms, sample, share, self._backlog, keys=keys, holders=holders, avoided=avoided
+            ):
+                return PlaceTasks(tuple(places))
+        began_s = monotonic()
+        places = plan(
+            state,
+            now_ms,
+            self.targets(),
+            TASKS_PER_PLAN_MAX,
+            self._backlog,
+            self._looks,
+            keys=keys,
+            holders=holders,
+            avoided=avoided,
+        )
+        if self._is_large:
+            self._paused_until_s = monotonic() + min(PAUSE_FACTOR * (monotonic() - began_s), PAUSE_S_MAX)
+        return PlaceTasks(tuple(places))
+
+    async def place(self, now_ms: int) -> bool:
+        """Place all tasks that can be placed now. Return whether to plan again immediately."""
+        if (pause_s := self._paused_until_s - monotonic()) > 0:
+            await asyncio.sleep(pause_s)
+            now_ms = self._proposer.now_ms()
+        async with self._lock:
+            self._orders.revoke(now_ms)
+            if not self._machine.state.waiting or self._is_paused():
+                return False
+            return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._looks.cut
+
+    async def revoke(self) -> None:
+        """Tell executors which tasks to stop, without placing others."""
+        async with self._lock:
+            self._orders.revoke(self._proposer.now_ms())
+
+    async def _plan_or_fail_jobs(self, now_ms: int) -> PlaceTasks:
+        """Return a plan. If planning raises an exception, fail the jobs that cause it and return an empty plan."""
+        began_s = monotonic()
+        try:
+            command = self._plan(now_ms)
+        except Exception:
+            broken = {uid: error for uid in self._machine.state.waiting if (error := self._planning_error(uid))}
+            if not broken:
+                raise
+            for uid, error in broken.items():
+                await self._faults.fail_job(uid, error)
+            return PlaceTasks(())
+        PLAN_SECONDS.observe(monotonic() - began_s)
+        return command
+
+    def _planning_error(self, uid: int) -> Exception | None:
+        """Return the exception that the job causes during planning, if any."""
+        try:
+            for _ in self.explain(uid):
+                pass
+        except Exception as error:  # noqa: BLE001  returned to the caller
+            return error
+        return None
+
+    async def _propose(self, command: PlaceTasks) -> bool:
+        """Commit a plan and dispatch its tasks. Return whether any task was placed."""
+        if not command.places:
+            return False
+        size, any_placed = PLACES_PER_ENTRY_MAX if self._is_large else len(command.places), False
+        for at in range(0, len(command.places), size):
+            replies = await self._faults.propose(
+                command.places[at : at + size],
+                lambda places: replace(command, places=places),
+                lambda place: place.uid,
+            )
+            placed = tuple(chain.from_iterable(replies))
+            self._orders.dispatch(placed)
+            any_placed |= bool(placed)
+        return any_placed
+
+    def place_new(self, job: Job | None, groups: Iterable[Group]) -> None:
+        """Place the first tasks of new groups in the log entry that adds the groups; see `_place_with`.
+
+        Args:
+            job: The job that is being submitted (uid 0), or to which the groups are added; None: do nothing.
+        """
+        if job is None or self._machine.state.waiting:
+            return
+
+        def first() -> PlaceTasks:
+            new = list(groups)
+            places = first_places(self._machine.state, job, new, self._first_targets(job, new), self.holders)
+            return PlaceTasks(places) if job.uid else PlaceTasks(places, job.id, job.token)
+
+        self._place_with(first)
+
+    def _first_targets(self, job: Job, groups: list[Group]) -> dict[str, int]:
+        if not self._is_large:
+            return self.targets()
+        tasks = sum(group.count for group in groups)
+        if tasks > SAMPLE_MAX or not run_anywhere(group_spec(job, group) for group in groups):
+            return {}  # the next plan places them
+        near = near_data(self.holders, ((job, group) for group in groups))
+        return self._sampler.targets(self._machine.state, tasks, self._proposer.now_ms(), near)
+
+    def place_next(self, ended: TaskEvents) -> None:
+        """Place waiting tasks in the slots that these events free, in the same log entry; see `_place_with`."""
+
+        def following() -> PlaceTasks:
+            state = self._machine.state
+            if not (count := reusable_slots(state, ended)):
+                return PlaceTasks(())
+            # the next plan fills the backlogs: a client that sees a result may want to cancel tasks that have not
+            # started
+            now_ms, targets, ending = self._proposer.now_ms(), self.targets(), {ended.executor: count}
+            places = plan(
+                state,
+                now_ms,
+                targets,
+                count,
+                lambda uid, group: 0,
+                self._looks,
+                ending,
+                self._orders.keys,
+                self.holders,
+                self.refusals.avoided(monotonic()),
+            )
+            return PlaceTasks(tuple(places))
+
+        if self._machine.state.waiting and not self._is_large:  # there, one plan serves many reports
+            self._place_with(following)
+
+    def _place_with(self, make: Callable[[], PlaceTasks]) -> None:
+        """Place tasks in the same log entry as the command that makes it possible, which saves one commit. Call this
+        immediately before proposing that command. Placement runs as a separate task: the caller may be canceled, but
+        tasks that were placed must be dispatched."""
+        self._spawn(self._try_to_place(make))
+
+    async def _try_to_place(self, make: Callable[[], PlaceTasks]) -> None:
+        if self._lock.locked() or self._is_paused():
+            return
+        async with self._lock:  # may wait for a plan that is about to start, so `make` reads the state again
+            try:
+                command = make()
+            except Exception:  # noqa: BLE001  the next plan finds the job that causes the error
+                return
+            with suppress(TiflowError):  # the next plan places these tasks
+                await self._propose(command)

@@ -1,0 +1,79 @@
+"""Moves workers to executors that have joined or were undrained, one at a time. See `sched.rebalance`."""
+
+import asyncio
+
+import structlog
+
+from tiflow.framework.port import MOVED
+from tiflow.master.leader.dispatch import Orders
+from tiflow.master.leader.placing import Placing
+from tiflow.master.replica.proposer import Proposer
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.plan.rebalance import members_per_executor, search_worker_to_move
+from tiflow.sched.state.model import Placement
+from tiflow.spec.model import Millis
+
+ROUND_S = 1.0  #: time between two moves, at least
+SETTLE_MS = 10_000  #: how long an executor must be available before workers move to it; it may crash again
+WINDOW_MS = 3_600_000  #: for how long after that they do
+STOP_ROUNDS_MAX = 60  #: how long the next move waits for a worker to stop
+
+log = structlog.get_logger()
+
+
+class Rebalancing:
+    """Moves workers during one term."""
+
+    def __init__(self, machine: Machine, proposer: Proposer, placing: Placing, orders: Orders) -> None:
+        self._machine = machine
+        self._proposer = proposer
+        self._placing = placing
+        self._orders = orders
+        self._drained_at_ms: dict[str, Millis] = {}  #: by name: when the executor was last seen drained
+
+    def note_undrain(self, name: str) -> None:
+        """The last round may have been before the workers were placed elsewhere, or before the drain."""
+        self._drained_at_ms[name] = self._proposer.wall_ms()
+
+    async def run(self) -> None:
+        """Move workers until canceled."""
+        while True:
+            await asyncio.sleep(ROUND_S)
+            try:
+                placement = await self._find()
+            except Exception:  # an uneven distribution must not end the term
+                log.exception("rebalancing_failed")
+                return
+            if placement is not None:
+                await self._move(placement)
+
+    async def _find(self) -> Placement | None:
+        state = self._machine.state
+        if not state.framework or not (arrivals := self._arrivals()):
+            return None
+        members, targets = members_per_executor(state), self._placing.targets()
+        for uid in list(state.framework):
+            job = state.job_of(uid)
+            for found in search_worker_to_move(state, job, targets, arrivals, members) if job else ():
+                if found is not None:
+                    return found
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        return None
+
+    def _arrivals(self) -> dict[str, Millis]:
+        state, wall_ms = self._machine.state, self._proposer.wall_ms()
+        drained = self._drained_at_ms | dict.fromkeys(state.drains, wall_ms)
+        self._drained_at_ms = {name: at_ms for name, at_ms in drained.items() if name in state.names}
+        since = {
+            uid: max(state.executors[uid].registered_at_ms, drained.get(name, 0)) for name, uid in state.names.items()
+        }
+        return {uid: at_ms for uid, at_ms in since.items() if 0 <= wall_ms - at_ms - SETTLE_MS < WINDOW_MS}
+
+    async def _move(self, placement: Placement) -> None:
+        log.info("worker_moved", job=placement.job_id, worker=placement.group)
+        self._orders.restart([placement], placement.start, placement.stop, MOVED)
+        for _ in range(STOP_ROUNDS_MAX):
+            if placement.id not in self._machine.state.placements:
+                return
+            await asyncio.sleep(ROUND_S)

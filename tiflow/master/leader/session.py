@@ -1,0 +1,161 @@
+"""The leader's side of an executor session: the messages to send, and what the executor has reported."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from itertools import islice
+
+import structlog
+
+from tiflow.base.values import OFFSET_MS_MAX
+from tiflow.daemon.turns import Turns
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.model import Placement
+from tiflow.security.principal import STRANGER, Caller
+from tiflow.spec.model import ERROR_CHARS_MAX
+
+OUTBOX_MAX = 10_000  #: maximum number of queued messages; the session of a slow executor is closed above it
+UNSENT_BYTES_MAX = 16 << 20  #: maximum size of queued messages; a slow executor gets no new tasks above it
+CLOCK_WARNING_S = 3_600.0  #: time between two warnings about an executor's clock
+DELAY_S = 0.01  #: time for which a message that is not urgent waits for another one
+PREPARING_MAX, ACTIVITY_CHARS_MAX = 100, 200  #: of `Heartbeat.preparing`
+MERGED_BYTES_MAX = 1 << 20  #: waiting messages are sent as one if they are smaller than this together
+
+log = structlog.get_logger()
+
+
+class Session:
+    """The state of one stream, which carries changes reliably and in order. It is lost with the stream: a new session
+    begins with the complete state (`Hello`)."""
+
+    def __init__(
+        self, executor_uid: str, incarnation: int, term: int, name: str = "", turns: Turns | None = None
+    ) -> None:
+        """`turns`: shared by all sessions, so that they do not all write in the same iteration of the loop."""
+        self._turns = turns or Turns()
+        self.name = name
+        self.executor_uid = executor_uid
+        self.incarnation = incarnation
+        self.term = term
+        self.closed = False
+        self.draining = False  #: whether the executor accepts no more tasks
+        self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
+        self.stuck = ""  #: processes that cannot be killed; "": none
+        self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
+        self.relay = ""  #: name of the master that relays the session; "": none
+        self.caller = Caller(STRANGER)  #: the executor, as far as it is proven
+        self.key = b""  #: see `security.signed`; older executors have none
+        self.machine = ""  #: see `store.holder.machine`; older executors have none, and no store
+        self.merges = False  #: whether the executor reads `LeaderMessage.more`
+        self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
+        self.clock_offset_ms = 0  #: how far the executor's clock is ahead of the leader's
+        self.hold = 0  #: revision of the hold that the executor has confirmed
+        self.final_report = False  #: whether the session only delivers the final report of a dead executor
+        self._mismatched: set[int] = set()  #: ids of placements; see `matches`
+        self._outbox: list[pb.LeaderMessage] = []
+        self._unsent_bytes = 0
+        self._delay: asyncio.TimerHandle | None = None
+        self._warn_at_s = float("-inf")
+        self._ready = asyncio.Event()
+        self.can_propose = asyncio.Event()  #: cleared while a batch of events waits for free disk space
+        self.can_propose.set()
+
+    @property
+    def congested(self) -> bool:
+        """Whether the executor reads so slowly that it should get only necessary messages."""
+        return self._unsent_bytes > UNSENT_BYTES_MAX
+
+    @property
+    def takes_tasks(self) -> bool:
+        return not (self.draining or self.unhealthy or self.congested)
+
+    def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
+        """Record what a heartbeat says about the executor."""
+        self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]
+        self.beat_at_s, self.clock_offset_ms = now_s, beat.clock_offset_ms
+        self.hold = beat.hold
+        if self.preparing or beat.preparing:
+            activities = islice(beat.preparing.items(), PREPARING_MAX)
+            self.preparing = {uid: text[:ACTIVITY_CHARS_MAX] for uid, text in activities}
+        if abs(self.clock_offset_ms) > OFFSET_MS_MAX and now_s >= self._warn_at_s:
+            self._warn_at_s = now_s + CLOCK_WARNING_S
+            log.warning(
+                "clock_differs", throttle="executor_clock", executor=self.name, offset_ms=self.clock_offset_ms
+            )
+
+    def matches(self, placed: Iterable[int], held: Iterable[int]) -> bool:
+        """Whether the placements in the state and those that the executor reports are the same. A difference counts
+        only if it occurs twice in a row, because messages may still be in transit."""
+        before, self._mismatched = self._mismatched, set(placed) ^ set(held)
+        return before.isdisjoint(self._mismatched)
+
+    def send(self, message: pb.LeaderMessage, *, urgent: bool = True) -> None:
+        """Send a message at once, or within DELAY_S."""
+        self.queue(message)
+        if urgent or not self.merges:
+            self._flush()
+        elif self._delay is None:
+            self._delay = asyncio.get_running_loop().call_later(DELAY_S, self._flush)
+
+    def queue(self, message: pb.LeaderMessage) -> None:
+        """Queue a message until the next one is sent. If the queue is full, close the session: the executor
+        reconnects and receives its complete state."""
+        if self.closed:
+            return
+        if len(self._outbox) >= OUTBOX_MAX:
+            log.warning("session_queue_exceeded", executor_uid=self.executor_uid, messages=len(self._outbox))
+            self._outbox.clear()
+            self.close()
+            return
+        self._outbox.append(message)
+        self._unsent_bytes += message.ByteSize()
+
+    def _flush(self) -> None:
+        self._turns.call(self._ready.set)
+
+    def close(self, last: pb.LeaderMessage | None = None) -> None:
+        """End the stream after all queued messages and `last`."""
+        if last is not None and not self.closed:
+            self._outbox.append(last)
+            self._unsent_bytes += last.ByteSize()
+        self.closed = True
+        self._flush()
+
+    async def messages(self) -> AsyncIterator[pb.LeaderMessage]:
+        """Yield the messages to write to the stream, until the session is closed and its queue is empty."""
+        while True:
+            await self._ready.wait()
+            self._ready.clear()
+            if self._delay is not None:
+                self._delay.cancel()
+                self._delay = None
+            batch, self._outbox, size = self._outbox, [], self._unsent_bytes
+            # each write to a gRPC stream costs both sides more than most messages do
+            if self.merges and len(batch) > 1 and size <= MERGED_BYTES_MAX and not batch[0].HasField("welcome"):
+                batch[0].more.extend(batch[1:])
+                yield batch[0]
+                self._unsent_bytes -= size
+            else:
+                for message in batch:
+                    yield message
+                    self._unsent_bytes -= message.ByteSize()
+            if self.closed and not self._outbox:
+                return
+
+
+def preparations(sessions: Iterable[Session], job_uid: int) -> list[str]:
+    """Describe what executors do before tasks of a job can start, in at most three lines."""
+    names: dict[str, list[str]] = {}
+    for session in sessions:
+        if job_uid in session.preparing:
+            names.setdefault(session.preparing[job_uid], []).append(session.name)
+    return [
+        f"executor {min(some)} {activity}" + f" (and {len(some) - 1} more)" * (len(some) > 1)
+        for activity, some in islice(names.items(), 3)
+    ]
+
+
+def revoked_tasks(placement: Placement) -> pb.RevokedTasks:
+    """Return the message that lists the revoked tasks of a placement."""
+    ranges = [pb.TaskRange(start=start, stop=stop) for start, stop in runs(placement.revoked, placement.start)]
+    return pb.RevokedTasks(placement=placement.id, ranges=ranges)

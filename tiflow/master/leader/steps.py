@@ -1,0 +1,173 @@
+"""Answers the processes of durable jobs, whose requests arrive in the sessions of their executors."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
+from heapq import nsmallest
+from typing import Any
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.base.parts import in_parts
+from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.leader.session import Session
+from tiflow.master.leader.watchers import Watchers
+from tiflow.master.replica.proposer import Proposer
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.apply.steps import has_ended
+from tiflow.sched.query.project_share import check_share_without_caller
+from tiflow.sched.state.commands import RecordSteps, SuspendJob
+from tiflow.sched.state.model import Placement
+from tiflow.sched.state.step_table import JobSteps, size_of
+from tiflow.spec.counting import VALUES_MAX, has_more_values
+from tiflow.spec.cron import schedule_of
+from tiflow.spec.decoders import decoder
+from tiflow.spec.model import MASTER_GROUP, JobSpec, RetryPolicy
+from tiflow.spec.steps import NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest
+
+PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
+NO_SPACE_PAUSE_S = 1.0
+SIGNAL_NAMES_MAX = 100
+
+_EXIT = StepReply(must_exit=True)
+_encode = msgpack.Encoder().encode
+
+
+class StepRequests:
+    """Serves one term. `with_retry_policy` completes the spec of a child; `retry` completes those of steps."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        proposer: Proposer,
+        watchers: Watchers,
+        project_share: float,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        wake: Callable[[], None],
+    ) -> None:
+        self.retry = RetryPolicy()  #: set by the master, like the next one
+        self.with_retry_policy: Callable[[JobSpec], JobSpec] = lambda spec: spec
+        self._machine, self._proposer, self._watchers = machine, proposer, watchers
+        self._project_share, self._spawn, self._wake = project_share, spawn, wake
+        self._active: set[tuple[Session, int, int]] = set()  #: tasks that wait for a reply; each has one request
+
+    def take(self, session: Session, calls: Iterable[pb.StepCall]) -> None:
+        for call in calls:
+            placement = self._machine.state.placements.get(call.placement)
+            if placement is None or placement.executor != session.executor_uid or not placement.has(call.index):
+                _send(session, call, _EXIT)
+            elif (key := (session, call.placement, call.index)) not in self._active:
+                self._active.add(key)
+                self._spawn(self._serve(session, placement, call))
+
+    async def _serve(self, session: Session, placement: Placement, call: pb.StepCall) -> None:
+        try:
+            while not session.closed:
+                try:
+                    _send(session, call, await self._answer(session, placement, call))
+                    return
+                except NoSpace:
+                    await asyncio.sleep(NO_SPACE_PAUSE_S)
+        except Rejected as error:
+            is_full, is_taken = isinstance(error, ResourceExhausted), isinstance(error, AlreadyExists)
+            _send(session, call, StepReply(error=str(error), is_full=is_full, is_taken=is_taken))
+        except TiflowError:
+            session.close()  # the executor repeats its requests in the next one
+        finally:
+            self._active.discard((session, call.placement, call.index))
+
+    async def _answer(self, session: Session, placement: Placement, call: pb.StepCall) -> StepReply:
+        request, uid = _decode(call.request), placement.uid
+        if placement.id not in self._machine.state.placements:  # its job may be gone, too
+            return _EXIT
+        if not self._machine.state.jobs[placement.job_id].spec.durable:
+            raise InvalidArgument(f"job {placement.job_id} is not durable")
+        if request.begin or request.outcome:
+            await self._proposer.propose_internal(self._command(placement, call.index, request))
+            state = self._machine.state
+            if state.waiting or state.closing or (request.begin and request.begin[0].wait_ms):
+                self._wake()
+        if placement.group != MASTER_GROUP:
+            return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
+        if request.awaits and not await self._linger(placement, request):
+            return _EXIT
+        state = self._machine.state
+        job = state.job_of(uid)
+        if job is None or placement.id not in state.placements or job.closed:
+            return _EXIT
+        if job.paused or session.draining or session.name in state.drains:
+            return _EXIT  # between two steps, nothing is interrupted
+        return _page(state.steps.of(uid).after(request.after))
+
+    def _command(self, placement: Placement, index: int, request: StepRequest) -> RecordSteps:
+        state, group, child = self._machine.state, request.group, request.child
+        if (group or child) and request.begin and request.begin[0].number not in state.steps.of(placement.uid).steps:
+            project = state.jobs[placement.job_id].spec.project
+            check_share_without_caller(state, project, self._project_share, is_job=child is not None)
+            if child is not None and schedule_of(child.id[:NAME_CHARS_MAX]) in state.schedules:
+                raise InvalidArgument(f"id = {child.id}: is reserved for the runs of a schedule; use another")
+        return RecordSteps(
+            placement.id,
+            index,
+            request.begin,
+            request.outcome,
+            group and replace(group, retry=group.retry.with_defaults(self.retry)),
+            request.has_failed,
+            child and self._completed(child, state.jobs[placement.job_id].spec),
+            run_ms=request.run_ms,
+        )
+
+    def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
+        """A child has the code of its parent."""
+        version = {key: value for key, value in parent.labels.items() if key == "version"}
+        return self.with_retry_policy(replace(child, labels=version | child.labels))
+
+    async def _linger(self, placement: Placement, request: StepRequest) -> bool:
+        """Wait for the end of a step for a while, and then suspend the job. Return whether it goes on."""
+        awaits, after = request.awaits, request.after
+
+        def is_over() -> bool:
+            return has_ended(self._machine.state, placement.uid, awaits, after)
+
+        if request.linger_ms:
+            await self._watchers.until(placement.uid, is_over, request.linger_ms / 1_000)
+        return is_over() or not await self._proposer.propose_internal(SuspendJob(placement.id, awaits, after))
+
+    def _inputs(self, placement: Placement, index: int, after: int) -> StepReply:
+        state = self._machine.state
+        if placement.id not in state.placements:
+            return _EXIT
+        steps = state.steps.of(placement.uid).steps
+        own = steps[state.groups[placement.uid, placement.group].steps[index]]
+        numbers = (own.spec.number, *own.spec.needs)[after : after + PAGE_STEPS + 1]
+        return _page([steps[number] for number in numbers])
+
+
+def _decode(data: bytes) -> StepRequest:
+    if has_more_values(data):
+        raise InvalidArgument(f"the request must have at most {VALUES_MAX} values")
+    try:
+        request: StepRequest = decoder(StepRequest)(data)
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"the request cannot be read: {str(error)[:500]}") from None
+    return request
+
+
+def step_page(job: JobSteps, start: int, limit: int) -> StepPage:
+    """Return steps by their number, from `start` on."""
+    numbers = nsmallest(min(limit, PAGE_STEPS) + 1, (number for number in job.steps if number >= start))
+    steps = _page([job.steps[number] for number in numbers[:limit]]).steps
+    signals = Counter(signal.name for signal in job.signals.values() if not signal.is_taken)
+    next_number = numbers[len(steps)] if len(steps) < len(numbers) else 0
+    return StepPage(steps, next_number, len(job.steps), dict(signals.most_common(SIGNAL_NAMES_MAX)))
+
+
+def _page(steps: list[Step]) -> StepReply:
+    first = next(in_parts(steps, size_of, PAGE_BYTES, PAGE_STEPS), [])
+    return StepReply(tuple(first), more=len(first) < len(steps))
+
+
+def _send(session: Session, call: pb.StepCall, reply: StepReply) -> None:
+    session.send(pb.LeaderMessage(step_answer=pb.StepAnswer(id=call.id, reply=_encode(reply))))

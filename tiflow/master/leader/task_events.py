@@ -1,0 +1,39 @@
+"""Conversion of task events from executors to log commands: validated and limited in size, whatever was received."""
+
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.state.commands import TaskEvent
+from tiflow.spec.counting import array_length
+from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, decode_results
+
+
+def task_event(event: pb.TaskEvent) -> TaskEvent:
+    """Convert an event. Tasks with unreadable results have failed, since another attempt may succeed elsewhere."""
+    if event.results and (problem := _results_problem(event)):
+        error = f"its executor reported results that cannot be read: {problem}"
+        return TaskEvent(event.placement, event.start, event.stop, "failed", error=error[:ERROR_CHARS_MAX])
+    return TaskEvent(
+        placement=event.placement,
+        start=event.start,
+        stop=event.stop,
+        kind=event.kind,
+        results=event.results,
+        error=event.error[:ERROR_CHARS_MAX],
+        exit_code=event.exit_code,
+        final=event.final,
+        run_ms=event.run_us // (1_000 * max(1, event.stop - event.start)),
+        cpu_us=min(event.cpu_us, AMOUNT_MAX),
+        memory_bytes=min(event.memory_bytes, AMOUNT_MAX),
+    )
+
+
+def _results_problem(event: pb.TaskEvent) -> str:
+    """Return what is wrong with the results of an event; "" if they are valid."""
+    tasks = event.stop - event.start
+    if (results := array_length(event.results)) > LIMITS.placement_tasks_max:  # too expensive to decode
+        return f"{results} results for at most {LIMITS.placement_tasks_max} tasks"
+    try:
+        results = len(decode_results(event.results))
+    except ValueError as error:
+        return str(error)
+    return "" if results == tasks else f"{results} results for {tasks} tasks"

@@ -1,0 +1,95 @@
+"""Run times of tasks, as executors have measured them. They determine the size of backlogs."""
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.commit import State
+from tiflow.spec.model import Call, Command, GroupSpec, Millis, Python
+
+TASK_US_WEIGHT = 0.3  #: weight of the newest batch in the moving average of task times
+BACKLOG_US = 100_000  #: work in the backlog of each slot, so that no slot idles during a round trip, in microseconds
+
+#: A group of one task ends with its first measurement. It gets SMALL_BACKLOG if the last STREAK_MIN such groups with
+#: the same function or program took less than SHORT_US each, the last of them at most STREAK_MS ago.
+SMALL_BACKLOG = 4
+STREAK_MIN = 8
+SHORT_US = BACKLOG_US // SMALL_BACKLOG
+STREAK_MS = 1_000
+STREAKS_MAX = 1_000  #: functions and programs to remember
+
+_Key: TypeAlias = tuple[int, str | tuple[bytes, ...]]  #: job uid, group or pickled functions
+
+
+def is_small(spec: GroupSpec) -> bool:
+    """Whether the run time of a group is estimated from those of other jobs."""
+    return spec.count == 1 and type(spec.work) in (Python, Command)
+
+
+class TaskTimes:
+    """Average run times of tasks. A group without an estimate gets no backlog."""
+
+    def __init__(self) -> None:
+        self._mean_us: dict[_Key, float] = {}  #: ordered by the time of the last measurement
+        self._streaks: dict[int, tuple[int, Millis]] = {}  #: by `_code`: short runs in a row, log time of the last
+
+    def record(self, state: State, events: Iterable[pb.TaskEvent]) -> None:
+        """Learn from events that are not applied yet."""
+        for event in events:
+            if (placement := state.placements.get(event.placement)) is None:
+                continue
+            spec = state.spec_of(state.groups[placement.uid, placement.group])
+            if is_small(spec):
+                self._record_small(spec, event.kind == "succeeded" and event.run_us < SHORT_US, state.now_ms)
+            elif event.kind == "released":  # perhaps because the backlog was too large
+                self._mean_us.pop(_key(placement.uid, spec), None)
+            elif event.run_us and event.stop > event.start:
+                key, each = _key(placement.uid, spec), event.run_us / (event.stop - event.start)
+                old = self._mean_us.pop(key, each)
+                # adapt at once to slow batches: large backlogs withhold tasks from idle executors
+                self._mean_us[key] = max(each, old + (each - old) * TASK_US_WEIGHT)
+
+    def _record_small(self, spec: GroupSpec, is_short: bool, now_ms: Millis) -> None:
+        code = _code(spec)
+        runs, _ = self._streaks.pop(code, (0, 0))
+        if is_short:
+            self._streaks[code] = runs + 1, now_ms
+            if len(self._streaks) > STREAKS_MAX:
+                del self._streaks[next(iter(self._streaks))]
+
+    def backlog(self, state: State, uid: int, group: str) -> int:
+        """Return how many tasks of the group each slot may hold in addition to the running one."""
+        found = state.groups.get((uid, group))
+        if found is None:
+            return 0
+        spec = state.spec_of(found)
+        if is_small(spec):
+            if state.jobs[state.job_ids[uid]].queue_deadline_at_ms:  # which a placement would end
+                return 0
+            runs, at_ms = self._streaks.get(_code(spec), (0, 0))
+            # an executor returns only a first attempt if the estimate was wrong; see `Assignment.tentative`
+            is_first = found.attempts <= found.running and not any(row.started for row in state.placements_of(uid))
+            return SMALL_BACKLOG if runs >= STREAK_MIN and state.now_ms - at_ms <= STREAK_MS and is_first else 0
+        mean_us = self._mean_us.get(_key(uid, spec))
+        if mean_us is None:
+            return 0
+        tasks = min(state.limits.backlog_per_slot_max, int(BACKLOG_US / max(mean_us, 1.0)))
+        # round down to a power of two, so that groups of similar speed share their candidates in a plan
+        return 1 << tasks.bit_length() - 1 if tasks else 0
+
+    def prune(self, state: State) -> None:
+        """Drop the times of deleted groups once there are too many."""
+        if len(self._mean_us) > 2 * len(state.groups) + 100:
+            living = [key for key in self._mean_us if key[0] in state.job_ids]
+            self._mean_us = {key: self._mean_us[key] for key in living[-len(state.groups) - 50 :]}
+
+
+def _key(uid: int, spec: GroupSpec) -> _Key:
+    return uid, spec.work.functions if type(spec.work) is Call else spec.name
+
+
+def _code(spec: GroupSpec) -> int:
+    """Return a hash of the function or program, whose name may be long."""
+    work = spec.work
+    assert type(work) is Python or type(work) is Command
+    return hash((work.function, work.path) if isinstance(work, Python) else work.argv[0])

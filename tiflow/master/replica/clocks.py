@@ -1,0 +1,149 @@
+"""Compares the wall clock of this master with those of the others.
+
+The time of another master is remembered relative to the monotonic clock of this one. So a step of this master's wall
+clock shows at once, before anything is decided by it.
+
+Source: Cristian, "Probabilistic clock synchronization" (1989): the round trip bounds the error of a reading.
+"""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import grpc
+import structlog
+from msgspec import Struct
+
+from tiflow.base.clock import Clock, proven_offset_ms
+from tiflow.base.values import OFFSET_MS_MAX
+from tiflow.errors import TiflowError
+from tiflow.raft.node import RaftNode
+from tiflow.rpc import api
+from tiflow.rpc.to_peers import Channels
+
+INTERVAL_S = 2.0
+FOLLOWER_INTERVAL_S = 10.0  #: a follower decides nothing by its clock, and compares at once when it is elected
+ANSWER_S = 1.0
+RESIGN_PAUSE_S = 60.0  #: a transfer that fails blocks the log for seconds
+DRIFT = 1e-4  #: by how much the rates of two clocks may differ; the error of a reading grows with its age
+
+log = structlog.get_logger()
+
+
+class _Reading(Struct, frozen=True):
+    """The wall clock of another master, at some time between two monotonic times of this one."""
+
+    wall_ms: int
+    asked_s: float
+    answered_s: float
+
+    def offset_ms(self, own_wall_ms: int, now_s: float) -> int:
+        least_ms = self.wall_ms + (now_s - self.answered_s) * 1_000 * (1 - DRIFT)
+        most_ms = self.wall_ms + (now_s - self.asked_s) * 1_000 * (1 + DRIFT)
+        return proven_offset_ms(least_ms - own_wall_ms, most_ms - own_wall_ms)
+
+
+def correction_ms(offsets_ms: Sequence[int], masters: int) -> int:
+    """Return what to add to this master's clock; 0 unless a majority of all masters is ahead of it, or behind it.
+
+    If all clocks differ, the one in the middle needs no correction, so one master can always lead.
+    """
+    majority, ordered = masters // 2 + 1, sorted(offsets_ms)
+    if len(ordered) < majority:
+        return 0
+    if ordered[-majority] > OFFSET_MS_MAX:
+        return ordered[-majority]
+    return ordered[majority - 1] if ordered[majority - 1] < -OFFSET_MS_MAX else 0
+
+
+class Clocks:
+    """The clocks of all masters. As a `Clock` it is this master's own, or that of the majority if that differs.
+    `others` are addresses."""
+
+    def __init__(self, own: Clock, raft: RaftNode, others: Sequence[str], channels: Channels) -> None:
+        self.own = own
+        self._raft = raft
+        self._others = others
+        self._channels = channels
+        self._readings: dict[str, _Reading] = {}
+        self._corrected: tuple[int, int] | None = None  #: cache of `now_ms`, until the next reading
+        self._compared_term = -1  #: the term in which the last comparison began
+        self._differing: set[str] = set()
+        self._resign_at_s = 0.0  #: monotonic time of the next attempt, after no master has taken over
+        self._due = asyncio.Event()
+        raft.on_role(lambda role, term: self._due.set() if role == "leader" else None)
+
+    def now_ms(self) -> int:
+        own_ms = self.own.now_ms()
+        step = round(own_ms / 100 - time.monotonic() * 10)  # changes when this clock is set, by 100 ms or more
+        if self._corrected is None or self._corrected[0] != step:
+            self._corrected = step, self._correction_ms(own_ms)
+        return own_ms + self._corrected[1]
+
+    def is_trusted(self) -> bool:
+        """Whether this master's clock was compared in this term, and the majority does not contradict it. If no
+        other master can lead, the majority's time is trusted instead."""
+        compared = not self._others or self._compared_term == self._raft.term
+        return compared and (time.monotonic() < self._resign_at_s or not self._correction_ms(self.own.now_ms()))
+
+    def offsets_ms(self, own_ms: int | None = None) -> dict[str, int]:
+        """Return by how much the clocks of the other masters are ahead of this one, by address."""
+        own_ms, now_s = own_ms or self.own.now_ms(), time.monotonic()
+        return {address: reading.offset_ms(own_ms, now_s) for address, reading in self._readings.items()}
+
+    def _correction_ms(self, own_ms: int) -> int:
+        return correction_ms(list(self.offsets_ms(own_ms).values()), len(self._others) + 1)
+
+    async def run(self) -> None:
+        """Compare the clocks until canceled."""
+        while True:
+            self._due.clear()
+            await self.compare()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s()):
+                    await self._due.wait()
+
+    def _interval_s(self) -> float:
+        is_settled = len(self._readings) == len(self._others) and not self._differing
+        return FOLLOWER_INTERVAL_S if is_settled and not self._raft.is_leader else INTERVAL_S
+
+    async def compare(self) -> None:
+        """Read all clocks, and give up the leadership if this one is wrong."""
+        term = self._raft.term
+        answered = [address for address in await asyncio.gather(*map(self._read, self._others)) if address]
+        self._compared_term, self._corrected = term, None
+        self._log_changes()
+        if self._raft.is_leader:
+            await self._resign_if_wrong(answered)
+
+    async def _read(self, address: str) -> str | None:
+        """Read the clock of a master. Return its address if it has answered and could lead."""
+        asked_s = time.monotonic()
+        with suppress(grpc.RpcError, TiflowError):
+            (status,) = await self._channels.ask(address, api.RaftStatus(), timeout_s=ANSWER_S)
+            if status.clock_at_ms:  # older releases do not send it
+                self._readings[address] = _Reading(status.clock_at_ms, asked_s, time.monotonic())
+                return address if status.disk == "ok" and not status.learner else None
+        return None
+
+    def _log_changes(self) -> None:
+        offsets = self.offsets_ms()
+        differing = {address for address, offset_ms in offsets.items() if abs(offset_ms) > OFFSET_MS_MAX}
+        for address in differing - self._differing:
+            log.warning("clock_differs", master=address, offset_ms=offsets[address], remedy="synchronize it with NTP")
+        if self._differing and not differing:
+            log.info("clocks_agree")
+        self._differing = differing
+
+    async def _resign_if_wrong(self, answered: list[str]) -> None:
+        offsets, wrong_by_ms = self.offsets_ms(), self._correction_ms(self.own.now_ms())
+        if not wrong_by_ms or time.monotonic() < self._resign_at_s:
+            return
+        right = [address for address in answered if abs(offsets[address] - wrong_by_ms) <= OFFSET_MS_MAX]
+        for address in right:
+            with suppress(TiflowError):
+                await self._raft.transfer(address)
+                log.warning("leadership_given_up", reason="the clocks of the other masters differ from this one")
+                return
+        self._resign_at_s = time.monotonic() + RESIGN_PAUSE_S

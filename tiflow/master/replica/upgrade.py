@@ -1,0 +1,130 @@
+"""Raises the format of the log: at once in a new cluster, otherwise when an upgrade is finalized.
+
+The previous release must be able to read the log until then, so the time of the upgrade cannot be replicated. Each
+master stores when it was upgraded, and reports how much of its `finalize-after` is left. The leader waits for all of
+them, so one wrong clock cannot finalize an upgrade early.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import structlog
+
+from tiflow.base.clock import Clock
+from tiflow.errors import NoSpace, NotLeader, TiflowError
+from tiflow.master.replica.proposer import Proposer
+from tiflow.raft.node import RaftNode
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commands import FORMAT, SetFormat
+from tiflow.spec.upgrade import check_ready, pending_upgrade
+from tiflow.spec.views import MasterInfo
+
+#: Every release deletes `journal-*.tmp` when it opens the journal, and only the same release writes the file again.
+#: So a downgrade resets the timer, even if no master of the new release was running at that time.
+TIMER_FILE = "journal-upgrade.tmp"
+CHECK_S = 0.5
+
+log = structlog.get_logger()
+
+
+class UpgradeTimer:
+    """The time since which this master has run this release. Create it before the journal in `directory` is opened,
+    and call `update` after that. `after_ms` is `finalize-after`; None means never."""
+
+    def __init__(self, directory: Path, machine: Machine, clock: Clock, after_ms: int | None) -> None:
+        self._path = directory / TIMER_FILE
+        self._machine = machine
+        self._clock = clock
+        self._after_ms = after_ms
+        self._since_ms = clock.now_ms()
+        self._was_pending = False
+        self._is_saved = False
+        with suppress(OSError, msgspec.DecodeError):  # a lost time only delays the finalization
+            format, since_ms = msgspec.json.decode(self._path.read_bytes(), type=tuple[int, int])
+            if format == FORMAT:
+                self._since_ms, self._was_pending = min(since_ms, self._since_ms), True
+
+    def left_ms(self) -> int | None:
+        """Return the time until this master agrees to an automatic finalization, or None if it never does."""
+        if self._after_ms is None:
+            return None
+        return max(0, self._after_ms - max(0, self._clock.now_ms() - self._since_ms))
+
+    def update(self) -> None:
+        """Write the file if an upgrade is pending, and delete it afterwards."""
+        state = self._machine.state
+        is_pending = state.format < FORMAT and (self._was_pending or state.revision > 0)
+        if is_pending == self._is_saved:
+            return
+        self._is_saved = is_pending
+        try:
+            if is_pending:
+                self._path.touch(0o600)
+                self._path.write_bytes(msgspec.json.encode((FORMAT, self._since_ms)))
+            else:
+                self._path.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("upgrade_time_not_saved", reason=str(error))
+
+
+class Upgrade:
+    """The leader's part. `ask_masters` returns the status of all masters."""
+
+    def __init__(
+        self,
+        raft: RaftNode,
+        machine: Machine,
+        proposer: Proposer,
+        timer: UpgradeTimer,
+        ask_masters: Callable[[], Awaitable[Sequence[MasterInfo]]],
+    ) -> None:
+        self.timer = timer
+        self._raft = raft
+        self._machine = machine
+        self._proposer = proposer
+        self._ask_masters = ask_masters
+
+    async def set_first_format(self) -> None:
+        """Give a new cluster the newest format that all its masters support. Raises Unavailable, OutcomeUnknown.
+
+        A cluster of an older release is not new even without jobs, because its first leader has logged a format."""
+        while self._machine.state.revision == 0:
+            if not self._raft.is_leader:
+                raise NotLeader(None)
+            reason = "a new cluster needs all its masters; start the missing ones"
+            if (format := self._raft.format_of_all) is not None:
+                try:
+                    await self._proposer.propose_internal(SetFormat(format))
+                except NoSpace as error:
+                    reason = str(error)
+                else:
+                    return
+            log.warning("cluster_start_delayed", throttle="format", reason=reason)
+            await asyncio.sleep(CHECK_S)
+
+    async def finalize(self, by: str) -> int:
+        """Finalize a pending upgrade, and return the format. Raises FailedPrecondition if a master is old or down."""
+        await self._raft.barrier()
+        if upgrade := pending_upgrade(self._machine.state.format, await self._ask_masters()):
+            check_ready(upgrade)
+            await self._set_format(upgrade.format, by)
+        return self._machine.state.format
+
+    async def run(self) -> None:
+        """Finalize an upgrade when `finalize-after` has passed on all masters. Runs until it is canceled."""
+        while (format := self._machine.state.format) < FORMAT:
+            upgrade = pending_upgrade(format, await self._ask_masters()) if self.timer.left_ms() == 0 else None
+            if upgrade is not None and upgrade.finalize_in_ms == 0:
+                try:
+                    await self._set_format(upgrade.format, "raft.finalize-after")
+                except TiflowError as error:
+                    log.warning("finalization_delayed", throttle="format", reason=str(error))
+            await asyncio.sleep(CHECK_S)
+        await asyncio.Event().wait()
+
+    async def _set_format(self, format: int, by: str) -> None:
+        await self._proposer.propose_internal(SetFormat(format))
+        log.info("upgrade_finalized", format=format, by=by)

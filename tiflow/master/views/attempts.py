@@ -1,0 +1,127 @@
+"""Merges the attempts in the story of a job with those that executors have measured. Pure functions, for a thread.
+
+The story decides how an attempt has ended: an executor may have finished one that was already counted as lost.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.attempt_log import steps_of
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, Story
+from tiflow.spec.attempts import Attempt
+from tiflow.spec.views import TaskInfo
+
+ENDED = ("succeeded", "failed", "canceled")
+
+
+class _Index:
+    """Finds the attempt with the same number for any of the same tasks."""
+
+    def __init__(self, attempts: Iterable[Attempt]) -> None:
+        self._attempts = {(one.group, one.attempt, one.index): one for one in attempts}
+        self._keys = sorted(self._attempts)
+
+    def find(self, one: Attempt) -> Attempt | None:
+        at = bisect_left(self._keys, (one.group, one.attempt, one.index + one.tasks)) - 1
+        if at < 0 or self._keys[at][:2] != (one.group, one.attempt):
+            return None
+        found = self._attempts[self._keys[at]]
+        return found if found.index + found.tasks > one.index else None
+
+
+def replicated(state: State, job: Job, task: tuple[str, int] | None = None) -> list[Attempt]:
+    """Return the attempts that the masters know, of all tasks or of one."""
+    steps = [
+        Attempt(
+            s.executor, s.group, s.start, s.stop - s.start, s.attempt, s.kind, None, None, s.at_ms, reason=s.reason
+        )
+        for s in steps_of(state.stories.get(job.uid) or Story(job.uid))
+        if s.executor
+    ]
+    placed, started = (_Index(one for one in steps if one.outcome == kind) for kind in ("placed", "started"))
+    found = [one for one in steps if one.outcome not in ("placed", "started")]
+    found += [
+        Attempt(state.executors[p.executor].name, p.group, start, stop - start, p.attempt, outcome, p.placed_at_ms)
+        for p in state.placements_of(job.uid)
+        for bits, outcome in ((p.started, "running"), (p.left & ~p.started, "placed"))
+        for start, stop in runs(bits, p.start)
+    ]
+    if task is not None:
+        group, index = task
+        found = [
+            replace(a, index=index, tasks=1) for a in found if a.group == group and 0 <= index - a.index < a.tasks
+        ]
+
+    def at_ms(index: _Index, one: Attempt) -> int | None:
+        return step.ended_at_ms if (step := index.find(one)) else None
+
+    return [
+        replace(a, placed_at_ms=a.placed_at_ms or at_ms(placed, a), started_at_ms=at_ms(started, a)) for a in found
+    ]
+
+
+def of_task(known: Sequence[Attempt], measured: Sequence[Attempt]) -> list[Attempt]:
+    found = {one.attempt: one for one in measured}
+    for one in known:
+        own = found.get(one.attempt, one) if one.ended_at_ms else one
+        found[one.attempt] = replace(own, outcome=one.outcome, reason=max(one.reason, own.reason, key=len))
+    return [found[number] for number in sorted(found)]
+
+
+def with_measurements(
+    page: Sequence[TaskInfo], measured: Sequence[Attempt], missing: dict[str, str]
+) -> list[TaskInfo]:
+    tasks = {(task.group, task.index): task for task in page}
+    for one in sorted(measured, key=lambda one: -one.attempt):
+        for index in range(one.index, one.index + one.tasks):
+            task = tasks.get((one.group, index))
+            if task is not None and task.state == one.outcome and task.attempt in (0, one.attempt):
+                tasks[one.group, index] = replace(
+                    task,
+                    attempt=one.attempt,
+                    executor=one.executor,
+                    reason=max(task.reason, one.reason, key=len),
+                    cpu_s=one.cpu_s or task.cpu_s,
+                    memory_bytes=one.memory_bytes or task.memory_bytes,
+                    duration_ms=one.duration_ms,
+                    exit_code=one.exit_code,
+                )
+    return [
+        replace(task, missing=missing.get(task.executor, "no executor that answered has a record of it"))
+        if task.duration_ms is None and has_run(task)
+        else task
+        for task in tasks.values()
+    ]
+
+
+def has_run(task: TaskInfo) -> bool:
+    return task.state in ENDED and (task.state != "canceled" or bool(task.executor))
+
+
+def begin_ms(one: Attempt) -> int:
+    return one.started_at_ms or one.ended_at_ms or one.placed_at_ms or 0
+
+
+def bars(known: Sequence[Attempt], measured: Sequence[Attempt], limit: int) -> list[Attempt]:
+    """Return all attempts. Those of an executor with the same outcome are merged until `limit` are left."""
+    index, dense = _Index(measured), {one.executor for one in measured if not one.attempt}
+    others = [one for one in known if one.outcome not in ENDED or not (one.executor in dense or index.find(one))]
+    found, width_ms = sorted([*measured, *others], key=begin_ms), 1
+    fewest = len({(one.executor, one.outcome) for one in found})
+    while len(found) > max(limit, fewest):
+        cells: dict[tuple[str, str, int], list[Attempt]] = {}
+        for one in found:
+            cells.setdefault((one.executor, one.outcome, begin_ms(one) // width_ms), []).append(one)
+        found, width_ms = [_merged(cell) if cell[1:] else cell[0] for cell in cells.values()], width_ms * 2
+    return found
+
+
+def _merged(cell: list[Attempt]) -> Attempt:
+    first, tasks = cell[0], sum(one.tasks for one in cell)
+    started_at_ms = None if first.outcome == "placed" else begin_ms(first)
+    ended_at_ms = max(one.ended_at_ms or 0 for one in cell) or None
+    return Attempt(first.executor, "", 0, tasks, 0, first.outcome, first.placed_at_ms, started_at_ms, ended_at_ms)

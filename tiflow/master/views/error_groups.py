@@ -1,0 +1,70 @@
+"""Groups the failed tasks of a job by their errors."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+
+from tiflow.sched.state.attempt_log import last_steps
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job, ResultRow, Story, progress
+from tiflow.spec.attempts import ErrorGroup, JobErrors
+
+ROWS_MAX = 50_000  #: about a second
+MESSAGES_MAX, SHOWN_MAX, EXECUTORS_MAX = 1_000, 100, 20
+
+_WORDS = re.compile(r"((?:^|^worker ended with )exit code \d+|[\w./~%+@-]+)")
+_VARIES = re.compile(r"[\d/]|\.[a-z]+$")  #: numbers, paths and names of files
+
+
+class Similar:
+    """Failures with the same pattern."""
+
+    def __init__(self, first: ResultRow, words: list[str]) -> None:
+        self.first = first
+        self.words = words
+        self.executors: Counter[str] = Counter()
+
+
+def job_errors(state: State, job: Job) -> JobErrors:
+    groups = state.groups_of(job)
+    rows = (
+        row for one in groups if one.failed for _, row in state.results.of_group(job.uid, one.name, failed_only=True)
+    )
+    failed = list(islice(rows, ROWS_MAX))
+    names = {uid: one.name for uid, one in state.executors.items()}
+    if forgotten := {(row.group, row.start): row.executor for row in failed if row.executor not in names}:
+        steps = last_steps(state.stories.get(job.uid) or Story(job.uid), forgotten)
+        names |= {forgotten[task]: step.executor for task, step in steps.items()}
+    errors = grouped(failed, names, state.limits.error_chars_later)
+    return JobErrors(errors, progress(groups).failed + job.dropped_failed - sum(one.count for one in errors))
+
+
+def grouped(rows: Iterable[ResultRow], names: dict[str, str], cut_chars: int) -> tuple[ErrorGroup, ...]:
+    """`names`: of executors, by uid. `cut_chars`: the length to which the state cuts all but the first errors."""
+    found: dict[str, Similar] = {}
+    for row in rows:
+        words = _WORDS.split(row.error.strip())
+        if is_cut := len(row.error) == cut_chars and len(words) > 3:
+            del words[-2:]
+        key = "".join(["…" if _VARIES.search(word) and "exit code" not in word else word for word in words])
+        if is_cut and key not in found:
+            key = next((whole for whole in islice(found, SHOWN_MAX) if whole.startswith(key)), key)
+        if key not in found and len(found) < MESSAGES_MAX:
+            found[key] = Similar(row, _WORDS.split(row.error.strip()))
+        if similar := found.get(key):
+            for at, (old, new) in enumerate(zip(similar.words, words, strict=False)):
+                if old != new:
+                    similar.words[at] = "…"
+            similar.executors[names.get(row.executor, row.executor)] += row.stop - row.start
+    return tuple(
+        ErrorGroup(
+            "".join(one.words),
+            one.executors.total(),
+            dict(one.executors.most_common(EXECUTORS_MAX)),
+            one.first.error,
+            one.first.group,
+            one.first.start,
+        )
+        for one in sorted(found.values(), key=lambda one: -one.executors.total())[:SHOWN_MAX]
+    )

@@ -1,0 +1,33 @@
+"""The jobs that have failed last. The archive has them only in the order of their submission."""
+
+from tiflow.master.views.jobs import info_of
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import JobState, job_state
+from tiflow.spec.cron import schedule_of
+from tiflow.spec.views import JobInfo
+
+KEPT_MAX = 100
+
+
+class FailedJobs:
+    """Follows a state machine. Of a schedule it keeps only one run, so that it cannot hide other jobs."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.by_id: dict[str, JobInfo] = {}  #: the oldest first
+        machine.before_commit.append(self._note)
+        machine.on_restored.append(self.by_id.clear)
+
+    def _note(self, draft: Draft, _command: object) -> None:
+        known = self.by_id
+        for job in draft.jobs.values():
+            known.pop(job.id, None)
+            if job.ended_at_ms and job_state(job, groups := tuple(draft.groups_of(job))) is JobState.FAILED:
+                if name := schedule_of(job.id):
+                    known.pop(next((id for id in known if schedule_of(id) == name), ""), None)
+                known[job.id] = info_of(job, groups)
+                if len(known) > KEPT_MAX:
+                    del known[next(iter(known))]
+        if draft.deleted_jobs or draft.deleted_archived:
+            for id in [job.id for job in draft.deleted_jobs] + [job.id for job in draft.deleted_archived]:
+                known.pop(id, None)

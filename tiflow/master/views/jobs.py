@@ -1,0 +1,259 @@
+"""Read-only views of jobs, tasks and executors for clients."""
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+from msgspec import Struct, msgpack
+from msgspec.structs import asdict, replace
+
+from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.master.leader.session import Session
+from tiflow.meta.records import JobRow
+from tiflow.sched.query.tasks import Tasks, job_type, task_states
+from tiflow.sched.state.attempt_log import steps_of
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Executor, Group, Job, JobState, ResultRow, Story, job_state
+from tiflow.spec.model import Millis
+from tiflow.spec.steps import Step
+from tiflow.spec.views import Ended, ExecutorInfo, GroupProgress, JobInfo, Placed
+
+UPDATE_BYTES = 1 << 20  #: maximum size of the results in one update; a row has at most 128 KiB
+
+_decode_info = msgpack.Decoder(JobInfo).decode
+
+
+def job_info(state: State, job: Job) -> JobInfo:
+    job = state.jobs.get(job.id, job)
+    return info_of(job, state.groups_of(job))
+
+
+def info_of(job: Job, groups: tuple[Group, ...]) -> JobInfo:
+    status = job_state(job, groups)
+    return JobInfo(
+        id=job.id,
+        uid=job.uid,
+        state=status,
+        type=job_type(job),
+        project=job.spec.project,
+        groups=tuple(map(_progress, groups)),
+        submitted_at_ms=job.submitted_at_ms,
+        started_at_ms=job.started_at_ms or None,
+        ended_at_ms=job.ended_at_ms or None,
+        # a job may finish successfully although it has a `failure`
+        error="" if status is JobState.FINISHED else job.failure,
+        dropped=GroupProgress(
+            total=job.dropped,
+            succeeded=job.dropped - job.dropped_failed - job.dropped_canceled,
+            failed=job.dropped_failed,
+            canceled=job.dropped_canceled,
+        ),
+        revision=max([job.mod_revision, *[group.mod_revision for group in groups]]),
+        labels=job.spec.labels,
+        result_rows=job.result_rows,
+    )
+
+
+def data_bytes(job: Job, groups: Iterable[Group]) -> int:
+    """Return the size of the blobs of a job. Of a pool, only the calls that it still has count."""
+    specs = (*job.spec.groups, *(group.spec for group in groups if group.spec))
+    return sum(blob.size_bytes for blob in {one.blob for spec in specs for one in spec.attachments})
+
+
+def _progress(group: Group) -> GroupProgress:
+    return GroupProgress(
+        name=group.name,
+        total=group.count,
+        succeeded=group.succeeded,
+        failed=group.failed,
+        canceled=group.canceled,
+        running=group.running,
+        waiting=group.waiting,
+        skipped=group.skipped,
+        cpu_s=group.cpu_us / 1e6,
+        memory_bytes=group.memory_bytes,
+    )
+
+
+def pack_info(job: Job, groups: tuple[Group, ...]) -> bytes:
+    """Return `JobRow.info`. Empty fields are left out, which halves its size."""
+
+    def filled(view: Struct) -> dict[str, Any]:
+        return {name: value for name, value in asdict(view).items() if value}
+
+    info = info_of(job, groups)
+    return msgpack.encode(filled(info) | {"groups": list(map(filled, info.groups)), "dropped": filled(info.dropped)})
+
+
+def archived_info(row: JobRow) -> JobInfo:
+    """Return the view of an archived job."""
+    if row.info:
+        return _decode_info(row.info)
+    # archived before format 4: all tasks are shown as one group. The job has ended, so the others were skipped
+    skipped = row.total - row.succeeded - row.failed - row.canceled
+    tasks = GroupProgress("", row.total, row.succeeded, row.failed, row.canceled, skipped=skipped)
+    return JobInfo(
+        id=row.id,
+        uid=row.uid,
+        state=row.state,
+        type=row.type,
+        groups=(tasks,),
+        submitted_at_ms=row.submitted_at_ms,
+        started_at_ms=row.started_at_ms or None,
+        ended_at_ms=row.ended_at_ms or None,
+        revision=row.mod_revision,
+    )
+
+
+def newly_placed(groups: Iterable[Group], sent: dict[str, int]) -> tuple[Placed, ...]:
+    """Return the cursors that have changed since they were last `sent`, and update `sent`."""
+    cursors = {group.name: group.cursor for group in groups if group.cursor}
+    new = tuple(Placed(name, cursor) for name, cursor in cursors.items() if sent.get(name) != cursor)
+    sent.clear()  # forgets the groups that were dropped
+    sent.update(cursors)
+    return new
+
+
+def new_executors(state: State, uid: int, sent: set[str]) -> tuple[str, ...]:
+    """Return the addresses of executors that have tasks of the job and are not in `sent`, and add them to it."""
+    new = {placement.executor for placement in state.placements_of(uid)} - sent
+    sent |= new
+    return tuple(sorted(state.executors[executor].address for executor in new))
+
+
+def first_that_fit(rows: list[tuple[int, ResultRow]]) -> list[tuple[int, ResultRow]]:
+    """Return as many rows as fit into one message, at least one."""
+    size = 0
+    for count, (_, row) in enumerate(rows):
+        size += len(row.results)
+        if size > UPDATE_BYTES and count:
+            return rows[:count]
+    return rows
+
+
+def check_rows_kept(job: Job, row: int) -> None:
+    """Raise FailedPrecondition if an archived job had result rows from `row` on that were not kept."""
+    if row < job.result_rows:
+        raise FailedPrecondition(
+            f"job {job.id} is in the archive, which has only the first {row} of its {job.result_rows} result rows"
+        )
+
+
+def first_error(state: State, job: Job) -> str:
+    """Return the error of the first task that has finally failed; "" if there is none."""
+    failed = (
+        state.results.of_group(job.uid, one.name, failed_only=True) for one in state.groups_of(job) if one.failed
+    )
+    first = [found for rows in failed for found in islice(rows, 1)]
+    return min(first)[1].error if first else ""
+
+
+def last_failure(state: State, job: Job) -> str:
+    """Describe the newest attempt of a running job that has failed; "" if there is none among its recent steps."""
+    story = state.stories.get(job.uid) or Story(job.uid)
+    failed = [step for step in steps_of(replace(story, blocks=story.blocks[-1:])) if step.kind == "failed"]
+    return f"attempt {failed[-1].attempt} failed: {failed[-1].reason}" if failed else ""
+
+
+def ended_info(state: State, number: int, row: ResultRow) -> Ended:
+    """Return the view of a result row, with the address of the executor that has its large results."""
+    executor = state.executors.get(row.executor)
+    # a later incarnation of the executor uses the same directory and still has the results
+    address = executor.address if executor is not None and executor.alive else ""
+    return Ended(
+        group=row.group,
+        start=row.start,
+        stop=row.stop,
+        attempt=row.attempt,
+        outcome=row.outcome,
+        executor=row.executor,
+        ended_at_ms=row.ended_at_ms,
+        error=row.error,
+        cpu_s=row.cpu_us / 1e6,
+        memory_bytes=row.memory_bytes,
+        row=number,
+        address=address,
+        results=row.results,
+    )
+
+
+def open_steps(state: State, job: Job, steps: Iterable[Step]) -> dict[int, tuple[str, int]]:
+    """Return `StepPage.states`."""
+    found: dict[int, tuple[str, int]] = {}
+    tasks: dict[str, list[Tasks]] = {}  #: by group
+    for step in (one for one in steps if one.outcome is None):
+        status, attempt = "canceled" if job.closed else "running" if step.child_uid else "waiting", step.attempt
+        if group := state.groups.get((job.uid, step.group)):
+            if group.name not in tasks:
+                tasks[group.name] = list(task_states(state, group, 0, group.count))
+            task = tasks[group.name][step.index]
+            status, attempt = "running" if task.executor else status, task.attempt or attempt
+        found[step.spec.number] = status, attempt
+    return found
+
+
+def check_task(state: State, job: Job, group: str, index: int) -> None:
+    """Raise NotFound if the job does not have this task."""
+    if (job.uid, group) not in state.groups:
+        names = ", ".join(group.name for group in state.groups_of(job)[:20])
+        raise NotFound(f"group {group} of job {job.id} not found; its groups are {names}")
+    count = state.groups[job.uid, group].count
+    if index >= count:
+        raise NotFound(
+            f"task {index} of group {group} of job {job.id} not found; the group has {count} tasks, numbered from 0"
+        )
+
+
+def executor_info(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> ExecutorInfo:
+    """Return the view of an executor. `now_ms` is log time."""
+    drain = state.drains.get(executor.name)
+    failures = state.failures.get(executor.name)
+    if failures is not None and state.are_forgotten(failures):
+        failures = None
+    return ExecutorInfo(
+        uid=executor.uid,
+        name=executor.name,
+        address=executor.address,
+        state=executor_state(state, executor, session),
+        connected=session is not None,
+        slots=executor.slots,
+        running=state.running(executor.uid),
+        labels=dict(sorted(executor.labels.items())),
+        incarnation=executor.incarnation,
+        registered_at_ms=executor.registered_at_ms,
+        version=executor.version,
+        capacity=dict(sorted(executor.capacity.items())),
+        drain=drain is not None,
+        drain_left_ms=max(0, drain.deadline_at_ms - now_ms) if drain is not None and drain.deadline_at_ms else None,
+        unhealthy=session.unhealthy if session is not None else "",
+        stuck=session.stuck if session is not None else "",
+        failures=failures.count if failures is not None else 0,
+        failure=failures.reason if failures is not None else "",
+        excluded_ms=state.excluded_ms(executor, now_ms),
+        clock_offset_ms=session.clock_offset_ms if session is not None else 0,
+        relay=session.relay if session is not None else "",
+        requested={
+            resource: sum(need * tasks for need, tasks in load.items())
+            for resource, load in state.loads.get(executor.uid, {}).items()
+        },
+        trouble=trouble_of(state, executor, session, now_ms),
+        gone_at_ms=None if executor.alive else executor.ended_at_ms,
+    )
+
+
+def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis) -> str:
+    """See `ExecutorInfo.trouble`."""
+    if session is None or not executor.alive:
+        return "has no session with the leader" if executor.alive else ""
+    if left_ms := state.excluded_ms(executor, now_ms):
+        return f"gets no tasks for {left_ms // 1_000} s: {state.failures[executor.name].reason}"
+    return session.unhealthy or session.stuck
+
+
+def executor_state(state: State, executor: Executor, session: Session | None) -> str:
+    if not executor.alive:
+        return "gone"
+    drained = executor.name in state.drains
+    if drained and not state.running(executor.uid):
+        return "drained"
+    return "draining" if drained or (session is not None and session.draining) else "alive"

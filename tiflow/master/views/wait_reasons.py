@@ -1,0 +1,53 @@
+"""Why the jobs of a list wait. An explanation looks at every executor, so lists share them for a few seconds."""
+
+from collections.abc import Callable, Iterator, Sequence
+from time import monotonic, thread_time
+
+from msgspec import Struct
+
+from tiflow.daemon.pacing import next_turn
+from tiflow.spec.views import Explanation, JobInfo
+
+FRESH_S, KEPT_S = 2.0, 60.0
+LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs that are left
+
+
+class Reason(Struct, frozen=True):
+    text: str = ""
+    is_urgent: bool = False  #: whether the job would also wait in an idle cluster, or lacks a member
+    revision: int = 0
+    at_s: float = float("-inf")
+    awaits_step: bool = False  #: see `Explanation`
+
+
+class WaitReasons:
+    def __init__(self) -> None:
+        self._known: dict[int, Reason] = {}  #: by job uid, the oldest first
+
+    async def of(self, jobs: Sequence[JobInfo], explain: Callable[[int], Iterator[Explanation]]) -> dict[int, Reason]:
+        """Return reasons by uid, for jobs without running tasks, and for long-running ones."""
+        active = (job for job in jobs if job.state in ("Created", "Running"))
+        waiting = [job for job in active if job.long_running or not job.running]
+        while self._known and monotonic() - self._known[oldest := next(iter(self._known))].at_s > KEPT_S:
+            del self._known[oldest]
+        used_s = 0.0
+        for job in sorted(waiting, key=lambda job: self._get(job).at_s):
+            if used_s < LIST_S_MAX and monotonic() - self._get(job).at_s > FRESH_S:
+                await next_turn()
+                began_s = thread_time()
+                self._known.pop(job.uid, None)
+                self._known[job.uid] = _reason(job, next(explain(job.uid), None))
+                used_s += thread_time() - began_s
+        return {job.uid: reason for job in waiting if (reason := self._get(job)).text}
+
+    def _get(self, job: JobInfo) -> Reason:
+        known = self._known.get(job.uid)
+        return known if known is not None and known.revision == job.revision else Reason()
+
+
+def _reason(job: JobInfo, first: Explanation | None) -> Reason:
+    if first is None:
+        return Reason("", False, job.revision, monotonic())
+    has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
+    is_urgent = has_none or (job.long_running and not first.candidates)
+    return Reason(first.summary.partition("\n")[0], is_urgent, job.revision, monotonic(), first.awaits_step)

@@ -1,0 +1,131 @@
+"""What clients and masters share when they read from executors.
+
+An address may lead to another process than expected, even to an executor of another cluster that has a job with the
+same uid. So each call names its executor, and others refuse it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from tiflow.base.startup import Deferred
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError, Unavailable
+from tiflow.rpc import api
+from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.spec.blobs import Route
+from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.views import ExecutorInfo, TaskInfo
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
+else:  # most commands do not need it
+    pb = Deferred("tiflow.rpc.tiflow_pb2")
+
+EXPECTED_UID, TICKET = "tiflow-executor-bin", "tiflow-ticket-bin"  #: keys in the metadata of a call
+#: the methods that masters relay, and the types of their replies. All are read-only
+REPLIES = {
+    "FetchResult": "Chunk",
+    "FetchStored": "Chunk",
+    "ListFiles": "FileList",
+    "Logs": "LogChunk",
+    "Output": "OutputPiece",
+    "OwnLog": "Chunk",
+}
+STORE_READERS_MAX = 3  #: executors that are asked for a result in a shared store
+GONE_NAMED_MAX = 3  #: number of gone executors that an error message lists
+
+
+def call_executor(
+    channel: Any, uid: str, method: str, request: bytes, timeout_s: float | None = None, ticket: bytes = b""
+) -> Any:
+    """Return a gRPC call that yields encoded replies."""
+    call = channel.unary_stream(f"/tiflow.v1.Executor/{method}", _registered_method=True)
+    return call(request, timeout=timeout_s, metadata=((EXPECTED_UID, uid.encode()), (TICKET, ticket)))
+
+
+def holder_call(route: Route, kind: type[api.Request[Any]]) -> tuple[str, tuple[tuple[str, bytes], ...]]:
+    """Return the path and the metadata for a request to a holder of blobs."""
+    if route.is_master:
+        return api.path(kind), ()
+    return api.path(kind, api.STORE_SERVICE), ((EXPECTED_UID, route.holder.encode()), (TICKET, route.ticket))
+
+
+def decode_reply(method: str, data: bytes) -> Any:
+    return getattr(pb, REPLIES[method]).FromString(data)
+
+
+def read_error(failure: grpc.RpcError) -> TiflowError:
+    """Convert the error of a call. A status such as NOT_FOUND from a proxy says nothing about the data."""
+    if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
+        return FailedPrecondition("the executor does not know this request; upgrade it, or check its advertise-addr")
+    error = from_rpc_error(failure, write=False)
+    return error if is_ours(failure) else Unavailable(str(error))
+
+
+def address_of(group: str, tasks: Sequence[TaskInfo]) -> str:
+    """Return the address of the executor of a member, which is the first task. Raises NotFound and Unavailable."""
+    member = f"worker {group}" if group != MASTER_GROUP else "the job master"
+    if not tasks or tasks[0].state in ("succeeded", "failed", "canceled", "skipped"):
+        raise NotFound(f"{member} has ended" if tasks else f"{member} not found")
+    if not tasks[0].address:
+        raise Unavailable(f"{member} is {tasks[0].state}: it has no executor")
+    return tasks[0].address
+
+
+def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:
+    """Return the executors that are not gone, beginning with the one that has this name or uid."""
+    return sorted((one for one in executors if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
+
+
+def log_holder(task: TaskInfo | None, attempt: int) -> str:
+    """Return the name of the executor that ran an attempt (0: the latest one); "" if it is not known."""
+    if task is None or task.state in ("waiting", "placed") or attempt not in (0, task.attempt):
+        return ""
+    return task.executor
+
+
+def latest_attempt(task: TaskInfo | None) -> int:
+    """Return the attempt to read if none was requested; 0 if it is not known. For 0, an executor sends the newest log
+    that it has, which may be of an earlier attempt."""
+    if task is None or task.state == "placed":  # it may have started
+        return 0
+    return max(0, task.attempt - (task.state == "waiting"))
+
+
+def may_have_log(name: str, task: TaskInfo | None, attempt: int) -> bool:
+    """Whether the executor with this name may have run an attempt (0: the latest one)."""
+    if task is not None and task.state in ("waiting", "placed", "skipped") and task.attempt <= 1:
+        return name == task.executor
+    return log_holder(task, attempt) in ("", name)
+
+
+def why_no_output(task: TaskInfo | None, attempt: int, gone: Collection[str]) -> str:
+    """Explain why no executor has output of a task.
+
+    Args:
+        task: The task; None if its job no longer lists it.
+        attempt: The requested attempt; 0 means the latest one.
+        gone: Names of the executors that are gone.
+    """
+    if task is None:
+        return "the job no longer lists this task"
+    pending = task.state in ("waiting", "placed")
+    started = task.attempt - pending
+    if task.state == "skipped" or (task.state == "canceled" and not task.executor):
+        return f"it was {task.state} before it started"
+    if pending and started <= 0:
+        return f"it has not started yet: it is {task.state}" + f" ({task.reason})" * bool(task.reason)
+    if attempt > started > 0:
+        return f"it has had only {started} attempts, not {attempt}"
+    why = "it wrote nothing, or its log was removed ([retention] in the settings of its executor)"
+    if log_holder(task, attempt):
+        if task.executor in gone:
+            why = f"it ran on executor {task.executor}, which is gone"
+    elif gone:
+        why = f"it wrote nothing, or it ran on an executor that is gone ({', '.join(sorted(gone)[:GONE_NAMED_MAX])})"
+    if started > 1 and not attempt:
+        why += f"; that was attempt {started}, and `tiflow job logs --attempt N` shows an earlier one"
+    return why

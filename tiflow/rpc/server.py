@@ -1,0 +1,146 @@
+"""What a gRPC call shows about its caller, and the guard in front of the services of a server."""
+
+import getpass
+import inspect
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, aclosing
+from functools import lru_cache
+from typing import Any
+from urllib.parse import unquote
+
+import grpc
+from msgspec.structs import replace
+
+from tiflow.errors import InvalidArgument, Throttled, TiflowError
+from tiflow.rpc import status
+from tiflow.security import guest
+from tiflow.security.local_key import MARK, LocalKey
+from tiflow.security.principal import Principal
+from tiflow.security.tls import Credentials, Tls
+from tiflow.spec.model import BY_CHARS_MAX
+
+# keys of the metadata; those without `-bin` only allow ASCII
+AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
+FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
+ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
+STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
+USER = "tiflow-user-bin"  #: name of a caller that has no identity, in UTF-8
+UPLOADS_MAX = 32
+KNOWN_MAX = 4_096  #: certificates whose principal is cached
+
+
+def own_name() -> str:
+    """Return the name that a client sends: user@host."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError, ImportError):  # the user of a container may have no name; Windows has no `pwd`
+        user = "unknown" if sys.platform == "win32" else str(os.getuid())
+    return printable(f"{user}@{socket.gethostname()}")
+
+
+class Connections:
+    """Identifies callers by what their connection proves. `addresses` are those of this server."""
+
+    def __init__(self, credentials: Credentials, addresses: Iterable[str]) -> None:
+        self.uses_tls = isinstance(credentials, Tls)
+        self._credentials = credentials
+        self._ports = tuple({address.rpartition(":")[2] for address in addresses})
+        self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
+
+    def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
+        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`."""
+        if not self.uses_tls:
+            agent = metadata.get("user-agent", "")
+            return self.by_proof(agent) if MARK in agent else None
+        shown = context.auth_context()
+        (certificate,) = shown["x509_pem_cert"]
+        if certificate == guest.CERTIFICATE:
+            return None
+        return self.by_proof(b"".join((certificate, *shown.get("x509_pem_cert_chain", ()))))
+
+    def _by_proof(self, proof: Any) -> Principal | None:
+        if isinstance(self._credentials, LocalKey):
+            return self._credentials.identify(proof, self._ports)
+        principal = self._credentials.identify(proof) if self._credentials else None
+        return principal and replace(principal, name=printable(principal.name))
+
+
+async def read_request(context: Any) -> Any:
+    """Return the only request of a call that is served as a stream. Raises InvalidArgument."""
+    if (request := await context.read()) is grpc.aio.EOF:
+        raise InvalidArgument("the call has no request")
+    return request
+
+
+class Uploads:
+    """Limits the requests that arrive at the same time: gRPC buffers each of them, however slowly it comes."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def read(self, context: Any) -> Any:
+        """See `read_request`. Also raises Throttled."""
+        if self.count >= UPLOADS_MAX:
+            raise Throttled(f"{UPLOADS_MAX} requests of this caller are still arriving; send fewer at once")
+        self.count += 1
+        try:
+            return await read_request(context)
+        finally:
+            self.count -= 1
+
+
+class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
+    """Stands in for a server when services are added. Each of their calls runs within `admit("Service/Method",
+    context)`, which refuses it by raising TiflowError. It yields the request if it has read it; nothing is read
+    before. An interceptor would also slow down other calls."""
+
+    def __init__(self, server: Any, admit: Callable[[str, Any], AbstractAsyncContextManager[Any]]) -> None:
+        self._admit = admit
+        self._services: list[Any] = []
+        server.add_generic_rpc_handlers((self,))
+
+    def add_generic_rpc_handlers(self, services: Iterable[Any]) -> None:
+        self._services += services
+
+    def service(self, call: Any) -> Any:
+        handler = next(filter(None, (one.service(call) for one in self._services)), None)
+        if handler is None:
+            return None
+        kind = "_".join(
+            "stream" if many else "unary" for many in (handler.request_streaming, handler.response_streaming)
+        )
+        serve, name = getattr(handler, kind), call.method.rpartition(".")[2]
+
+        async def guarded(requests: Any, context: Any) -> Any:
+            try:
+                async with self._admit(name, context) as request:
+                    if request is None:
+                        request = requests if handler.request_streaming else await read_request(context)
+                    if not inspect.isasyncgenfunction(serve):
+                        return await serve(request, context)
+                    async with aclosing(serve(request, context)) as replies:
+                        async for reply in replies:
+                            await context.write(reply)
+            except TiflowError as error:
+                await status.abort(context, error)
+
+        streamed = "stream_" + kind.partition("_")[2]
+        return handler._replace(**{kind: None, "request_streaming": True} | {streamed: guarded})
+
+
+@lru_cache(KNOWN_MAX)
+def host_of(peer: str) -> str:
+    """Return the host of a peer such as `ipv4:HOST:PORT` or `ipv6:%5BHOST%5D:PORT`."""
+    return unquote(peer).partition(":")[2].rpartition(":")[0].strip("[]")
+
+
+def printable(text: bytes | str) -> str:
+    """Remove characters that could move the cursor of a terminal or reverse the direction of text."""
+    if isinstance(text, bytes):
+        text = text.decode(errors="replace")
+    if not text.isprintable():
+        text = "".join(char for char in text if char.isprintable())
+    return text.strip()[:BY_CHARS_MAX].rstrip()

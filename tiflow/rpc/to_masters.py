@@ -1,0 +1,419 @@
+"""Calls from a client to the masters, with retries until one of them answers.
+
+Commands are idempotent, so a call with an unknown outcome is repeated, unless it is not `repeatable`. A master that
+is not the leader returns the leader's address (NotLeader), which is tried next. A follower forwards calls, which
+takes time, so a client that makes many calls looks for the leader in the background.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+import grpc
+
+from tiflow.base.values import DEFAULT_ADDRESS, is_loopback
+from tiflow.errors import (
+    InvalidArgument,
+    NoSpace,
+    NotLeader,
+    OutcomeUnknown,
+    Throttled,
+    TiflowError,
+    Unauthenticated,
+    Unavailable,
+)
+from tiflow.rpc import api
+from tiflow.rpc.server import AUTHORIZATION, STALE, USER, own_name
+from tiflow.rpc.status import from_rpc_error, is_ours
+from tiflow.security.tls import Tls, open_channel, shown_authorities, trust_by_fingerprint
+from tiflow.security.tokens import ClientToken
+
+Reply = TypeVar("Reply")
+
+TIMEOUT_S = 15.0
+ATTEMPT_S_MAX = 5.0  #: time limit per attempt, so that a silent host leaves time for others
+FIRST_ATTEMPT_S_MAX = 2.0  #: the same while there are masters that were not tried yet
+STREAM_S_MAX = 10.0  #: time after which a stream is reopened, because a silent one may be dead
+SLOW_S = 2.0  #: time after which a person is told why a call waits
+BREAKS_MAX = 2
+BACKOFF_S_MIN, BACKOFF_S_MAX = 0.05, 0.5
+LEADER_SEARCH_CALLS, LEADER_SEARCH_S = 4, 5.0  #: calls and time between two searches for the leader, at least
+MESSAGE_BYTES_MAX = 16 << 20
+
+OPTIONS = (
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.min_reconnect_backoff_ms", 2_000),  # in fact the time limit of a connection attempt
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # finds a moved pod sooner (default: 30 s)
+    # Firewalls drop idle connections silently. Pings prevent that, and detect a dead connection within 9 s, which is
+    # before a call fails.
+    ("grpc.keepalive_time_ms", 5_000),
+    ("grpc.keepalive_timeout_ms", 4_000),
+    ("grpc.http2.ping_timeout_ms", 4_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),  # unlimited
+)
+#: options of all servers; by default, they close connections on which clients ping as above
+SERVER_OPTIONS = (
+    ("grpc.so_reuseport", 0),  # a second process on the port must fail, not share it
+    # After this many new calls (default: 32), gRPC continues in its thread pool, where a flood starves the other
+    # connections. Without that, connections take turns after each read.
+    ("grpc.http2.max_requests_per_read", 10_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+)
+
+
+class MasterChannel:
+    """A channel to the masters of a cluster. Thread-safe.
+
+    Args:
+        addresses: Addresses of some or all masters.
+        timeout_s: Time after which a call fails if no master answers.
+        refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
+        tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
+        token: See `ClientToken`. A client whose certificate has a role uses only a token that is given here.
+        token_file: The file with the token of `context`.
+        context: Name of the context that has these settings, if any.
+        anonymous: Whether to send no token, not even one that is saved or in the environment.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        timeout_s: float = TIMEOUT_S,
+        *,
+        refused_s: float | None = None,
+        tls: Tls | None = None,
+        token: str = "",
+        token_file: str = "",
+        context: str = "",
+        anonymous: bool = False,
+    ) -> None:
+        self.addresses = tuple(addresses)
+        self.timeout_s = timeout_s
+        self.refused_s = timeout_s if refused_s is None else refused_s
+        self.given_tls = self._tls = tls  #: without the CA that a token names
+        has_role = tls is not None and tls.cert_path and tls.checks_masters
+        self.context = context
+        uses_token = token or token_file or not (has_role or anonymous)
+        self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
+        self._fingerprint = self._token.authority() if self._token and tls is None else ""
+        self._name = () if self.uses_tls else ((USER, own_name().encode()),)
+        self._lock = threading.Lock()
+        self.open_channel: Any = open_channel  #: replaced by `tiflow.aio`
+        self._channels: dict[str, Any] = {}  #: address → channel
+        self.preferred = self.addresses[0]  #: address of the master that is tried first
+        self.stale_address = ""  #: of a master that may answer reads from its own copy
+        self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
+        self.why_unavailable: Callable[[], str] = lambda: ""  #: for the error of such a call; "": unknown
+        self._calls = 0  #: since the last search for the leader
+        self._searched_s = float("-inf")
+        self.has_answered = False  #: whether a call has ever succeeded
+        #: gets the error of a read that is about to fail in an outage, and returns whether to try again
+        self.goes_on: Callable[[TiflowError], bool] = lambda _: False
+
+    def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
+        """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
+        token = self._token and (self.uses_tls or _is_local(address)) and self._token.get(address)
+        proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
+        return (*proof, (STALE, "1")) if address == self.stale_address else proof
+
+    def only(self, address: str, timeout_s: float) -> "MasterChannel":
+        """Return a new channel to one master, with the same credentials."""
+        channel = MasterChannel((address,), timeout_s, tls=self.tls, context=self.context)
+        if self.trusts(address):  # otherwise it has at most the token that is saved for this address
+            channel._token = self._token
+        return channel
+
+    def trusts(self, address: str) -> bool:
+        """Whether a master that another one has named gets the credentials. Without TLS nothing proves that it
+        belongs to the cluster of a context: behind a tunnel, its address is that of another process."""
+        return not self.context or self.uses_tls or address in self.addresses
+
+    def call(
+        self,
+        request: api.Request[Reply],
+        *,
+        timeout_s: float | None = None,
+        done_if: type[TiflowError] | None = None,
+    ) -> Reply:
+        """Send a request to the masters until one of them answers, and return its reply.
+
+        Args:
+            request: The request.
+            timeout_s: Time after which the call fails. Default: that of the channel.
+            done_if: Error that shows that an earlier attempt of the same write succeeded, for example NotFound for
+                a deletion. The reply is then None.
+
+        Raises:
+            Rejected: The master refused the request.
+            Unavailable: No master could process the request.
+            OutcomeUnknown: A write may or may not have taken effect.
+        """
+        kind, data, write = type(request), api.encode_request(request), not request.reads
+        search = _Search(self, timeout_s or self.timeout_s)
+        while True:
+            address = search.next_address()
+            metadata = self.metadata(address)
+            try:
+                call = self.channel(address).unary_unary(api.path(kind))
+                reply = call(
+                    data, timeout=search.attempt_s() if kind.repeatable else self.timeout_s, metadata=metadata
+                )
+            except grpc.RpcError as error:
+                if self._has_new_token(error, address, metadata):
+                    continue
+                if not kind.repeatable and isinstance(unknown := from_rpc_error(error, write=True), OutcomeUnknown):
+                    raise OutcomeUnknown(f"{unknown}; check whether the request has taken effect") from None
+                try:
+                    search.failed(address, error, write=write)
+                except TiflowError as verdict:
+                    if search.may_have_succeeded and done_if is not None and isinstance(verdict, done_if):
+                        return None  # type: ignore[return-value]  # for methods without a reply
+                    raise
+            else:
+                search.succeeded(address)
+                self._count_call()
+                return api.decode_reply(kind, reply)
+
+    def _has_new_token(self, error: grpc.RpcError, address: str, sent: object) -> bool:
+        """Whether a call was refused because the file of its token was written only in the meantime."""
+        return error.code() is grpc.StatusCode.UNAUTHENTICATED and self.metadata(address) != sent
+
+    def _count_call(self) -> None:
+        self._calls += 1
+        if self._calls >= LEADER_SEARCH_CALLS and time.monotonic() >= self._searched_s + LEADER_SEARCH_S:
+            self._calls, self._searched_s = 0, time.monotonic()
+            if len(self.addresses) > 1:
+                with suppress(RuntimeError, TiflowError):  # no thread can be started, or a certificate is unreadable
+                    channels = {address: self.channel(address) for address in (self.preferred, *self.addresses)}
+                    threading.Thread(target=self._prefer_leader, args=(channels,), daemon=True).start()
+
+    def _prefer_leader(self, channels: dict[str, Any]) -> None:
+        """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
+        for address, channel in channels.items():
+            with suppress(grpc.RpcError, TiflowError, ValueError):  # ValueError: the channel was closed
+                call = channel.unary_unary(api.path(api.RaftStatus))
+                reply = call(
+                    api.encode_request(api.RaftStatus()), timeout=FIRST_ATTEMPT_S_MAX, metadata=self.metadata(address)
+                )
+                if any(master.role == "leader" for master in api.decode_reply(api.RaftStatus, reply)):
+                    self.preferred = address
+                    return
+
+    def stream(
+        self, request: Callable[[], api.Request[Reply]], *, moves: bool = False, limit_s: float | None = STREAM_S_MAX
+    ) -> Generator[Reply, None, None]:
+        """Yield the messages of a stream until a master ends it.
+
+        If the stream breaks or lasts `limit_s`, it is reopened with a new `request()`. Raises the errors of
+        `call`; the timeout restarts with each message. With `moves`, it is also reopened when the leader was found.
+        A stream without `limit_s` makes no progress by being reopened, so its timeout restarts only a few times.
+        """
+        search, breaks = _Search(self, self.timeout_s), 0
+        while True:
+            address = search.next_address()
+            received, sent = False, request()
+            kind, metadata = type(sent), self.metadata(address)
+            method = self.channel(address).unary_stream(api.path(kind))
+            call = method(api.encode_request(sent), timeout=limit_s, metadata=metadata)
+            try:
+                for message in call:
+                    received = True
+                    search.succeeded(address)
+                    yield api.decode_reply(kind, message)
+                    if moves and address != self.preferred:
+                        search = _Search(self, self.timeout_s)
+                        break
+                else:
+                    return
+            except grpc.RpcError as error:
+                if self._has_new_token(error, address, metadata):
+                    continue
+                if received and (limit_s is not None or (breaks := breaks + 1) <= BREAKS_MAX):
+                    search = _Search(self, self.timeout_s)
+                if not (received and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
+                    search.failed(address, error)
+            finally:
+                call.cancel()
+
+    @property
+    def uses_tls(self) -> bool:
+        return self._tls is not None or bool(self._fingerprint)
+
+    @property
+    def tls(self) -> Tls | None:
+        """The certificates for TLS. The first use may fetch the CA, and raise Unavailable or Unauthenticated."""
+        deadline = time.monotonic() + self.refused_s
+        while self._tls is None and self._fingerprint:
+            try:
+                self._tls = trust_by_fingerprint(self.addresses, self._fingerprint)
+            except Unavailable as error:
+                if time.monotonic() >= deadline:
+                    raise Unavailable(f"{error}; is the cluster up? check these addresses") from None
+                time.sleep(BACKOFF_S_MAX)
+        return self._tls
+
+    def close(self) -> None:
+        with self._lock:
+            channels, self._channels = list(self._channels.values()), {}
+        for channel in channels:
+            channel.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def channel(self, address: str) -> Any:
+        tls = self.tls  # not under the lock, which `close` needs
+        with self._lock:
+            if address not in self._channels:
+                self._channels[address] = self.open_channel(address, tls, OPTIONS)
+            return self._channels[address]
+
+
+@lru_cache
+def _is_local(address: str) -> bool:
+    return is_loopback(address.rpartition(":")[0].strip("[]"))
+
+
+class _Search:
+    """The attempts of a call: which master to try next, for how long, and which error to raise in the end."""
+
+    def __init__(self, master: MasterChannel, timeout_s: float) -> None:
+        self._master = master
+        self._timeout_s = timeout_s
+        self._began = time.monotonic()
+        self._queue = self._round()
+        self._first = self._queue[0]
+        self._backoff_s = BACKOFF_S_MIN
+        self._untried = set(master.addresses)
+        self._distrusted: dict[str, str] = {}  #: address → problem with the certificate
+        self._hung_up = ""  #: address of a server that has closed a connection without TLS
+        self._answer: TiflowError | None = None  #: the last one from a master, for example that there is no leader
+        self.may_have_succeeded = False  #: whether an attempt has an unknown outcome
+
+    def next_address(self) -> str:
+        if not self._queue:
+            time.sleep(max(0.0, min(self._backoff_s, self._left_s())))
+            self._backoff_s = min(BACKOFF_S_MAX, self._backoff_s * 2)
+            self._queue = self._round()
+        return self._queue.pop(0)
+
+    def attempt_s(self) -> float:
+        limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX
+        return max(0.05, min(limit_s, self._left_s()))
+
+    def succeeded(self, address: str) -> None:
+        self._master.has_answered = True
+        if address != self._first:  # otherwise a search for the leader may have found a better one
+            self._master.preferred = self._first = address
+
+    def failed(self, address: str, failure: Any, *, write: bool = False) -> None:
+        """Process a failed attempt. Raise the final error, unless another attempt makes sense."""
+        error = from_rpc_error(failure, write=write)
+        if isinstance(error, Unauthenticated) and (name := self._master.context):
+            raise Unauthenticated(
+                f"context {name}: {str(error).partition('; set TIFLOW_TOKEN')[0]}; `tiflow config set-context {name} "
+                "--token-stdin` stores another token"
+            ) from None
+        if not isinstance(error, Unavailable | OutcomeUnknown):
+            raise (error if is_ours(failure) else type(error)(f"{address}: {error}")) from None
+        self.may_have_succeeded |= isinstance(error, OutcomeUnknown)
+        self._untried.discard(address)
+        if is_ours(failure):
+            self._answer = error
+        else:
+            self._check_certificate(address, failure.details() or "")
+            if "socket closed" in str(error) and not self._master.uses_tls:
+                self._hung_up = address
+        if self._left_s() <= 0 or self._refused_long_enough() or self._all_are_distrusted():
+            verdict = self._verdict(error)
+            if write or not (self._master.has_answered and self._master.goes_on(verdict)):
+                raise verdict from None
+            self._began, self._answer = time.monotonic(), None
+            self._distrusted.clear()
+        if self._answer and time.monotonic() - self._began >= SLOW_S:
+            self._master.on_slow()
+        if (
+            isinstance(error, NotLeader)
+            and error.leader
+            and error.leader != address
+            and self._master.trusts(error.leader)
+        ):
+            time.sleep(BACKOFF_S_MIN)  # avoids a busy loop if two masters name each other
+            self._queue = [error.leader, *(other for other in self._queue if other != error.leader)]
+
+    def _check_certificate(self, address: str, details: str) -> None:
+        tls = self._master.tls
+        if tls is None or address in self._distrusted:
+            return
+        if why := tls.explain(address, details):
+            self._distrusted[address] = why
+
+    def _refused_long_enough(self) -> bool:
+        if self._answer or self.may_have_succeeded or self._untried:
+            return False
+        return time.monotonic() - self._began >= self._master.refused_s
+
+    def _all_are_distrusted(self) -> bool:
+        """Whether no master has an acceptable certificate, so that another attempt is useless."""
+        return not self._answer and self._distrusted.keys() >= set(self._master.addresses)
+
+    def _left_s(self) -> float:
+        return self._began + self._timeout_s - time.monotonic()
+
+    def _round(self) -> list[str]:
+        preferred = self._master.preferred
+        return [preferred, *(address for address in self._master.addresses if address != preferred)]
+
+    def _verdict(self, error: TiflowError) -> TiflowError:
+        context = self._master.context
+        listed = ", ".join(self._master.addresses) + (f" (context {context})" if context else "")
+        if self.may_have_succeeded:
+            return OutcomeUnknown(
+                f"no answer from {listed} in {self._timeout_s:g} s ({error}); the request may or may not have taken "
+                "effect, and repeating it is safe"
+            )
+        if isinstance(self._answer, NoSpace | Throttled):
+            return self._answer
+        if self._answer:
+            guess = f"{self._answer}; a majority of them must be up (see `tiflow raft status`)"
+            why = self._master.why_unavailable() or guess
+            return Unavailable(f"the masters at {listed} cannot process the request: {why}")
+        if self._distrusted:
+            return Unavailable(f"no master answered at {listed}: {'; '.join(self._distrusted.values())}")
+        remedy = f"see `tiflow config view {context}`" if context else "check these addresses"
+        if not context and self._master.addresses[0] == DEFAULT_ADDRESS:
+            if not os.environ.get("TIFLOW_MASTER_ADDRS"):
+                remedy = "name its masters in TIFLOW_MASTER_ADDRS"
+            remedy += ", or start one with `tiflow dev`"
+        if self._hung_up and _speaks_tls(self._hung_up):  # so a retry is useless
+            how = (
+                f"`tiflow config set-context {context} --ca-path FILE`" if context else "--ca-path or TIFLOW_CA_PATH"
+            )
+            return InvalidArgument(
+                f"ca-path: is missing, but {self._hung_up} uses TLS; use a token from `tiflow token create`, which "
+                f"names the CA, or name the CA with {how}"
+            )
+        return Unavailable(f"no master answered at {listed}: {error}; is the cluster up? {remedy}")
+
+
+def _speaks_tls(address: str) -> bool:
+    try:
+        shown_authorities(address)
+    except OSError:
+        return False
+    return True

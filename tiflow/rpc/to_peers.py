@@ -1,0 +1,128 @@
+"""Reusable channels to other processes of the cluster, for an event loop."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+import grpc.aio
+
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2_grpc as rpc
+from tiflow.rpc.executor_calls import call_executor, holder_call, read_error
+from tiflow.rpc.to_masters import OPTIONS
+from tiflow.security.tls import Credentials, open_aio_channel
+from tiflow.spec.blobs import Route
+
+Reply = TypeVar("Reply")
+Metadata: TypeAlias = tuple[tuple[str, str | bytes], ...]
+
+RETIRED_S = 600.0
+CHANNELS_MAX = 1_000  #: number of channels; above it, the least recently used one is closed
+
+
+class Channels:
+    """Channels that are opened at the first call, and reopened when the certificates change."""
+
+    def __init__(self, credentials: Credentials, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
+        self._options = options
+        self._credentials = credentials
+        self._stamp = credentials.stamp() if credentials is not None else ()
+        self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}  #: the least recently used first
+        self._old: dict[
+            grpc.aio.Channel, float
+        ] = {}  #: replaced channels, which may still have calls, and since when
+
+    async def ask(
+        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
+    ) -> Reply:
+        """Send a request to a master and return its reply. Raises grpc.RpcError."""
+        kind = type(request)
+        return api.decode_reply(
+            kind,
+            await self.forward(address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata),
+        )
+
+    async def forward(
+        self, address: str, kind: type[api.Request[Any]], data: bytes, *, timeout_s: float, metadata: Metadata = ()
+    ) -> bytes:
+        """Like `ask`, with an encoded request and reply."""
+        call = self._channel(address).unary_unary(api.path(kind))
+        reply: bytes = await call(data, timeout=timeout_s, metadata=metadata)
+        return reply
+
+    async def stream(
+        self, address: str, request: api.Request[Reply], *, timeout_s: float, metadata: Metadata = ()
+    ) -> AsyncIterator[Reply]:
+        """Like `ask`, for a method that returns a stream of replies."""
+        kind = type(request)
+        async for part in self.forward_stream(
+            address, kind, api.encode_request(request), timeout_s=timeout_s, metadata=metadata
+        ):
+            yield api.decode_reply(kind, part)
+
+    def forward_stream(
+        self,
+        address: str,
+        kind: type[api.Request[Any]],
+        data: bytes,
+        *,
+        timeout_s: float | None = None,
+        metadata: Metadata = (),
+    ) -> AsyncIterator[bytes]:
+        """Like `forward`, for a method that returns a stream of replies."""
+        call = self._channel(address).unary_stream(api.path(kind))
+        answers: AsyncIterator[bytes] = call(data, timeout=timeout_s, metadata=metadata)
+        return answers
+
+    async def ask_holder(self, route: Route, request: api.HolderRequest[Reply], timeout_s: float) -> Reply:
+        """Send a request to a holder of blobs, or to a master that relays it. Raises TiflowError."""
+        path, metadata = holder_call(route, type(request))
+        call = self._channel(route.address, to_master=route.is_master).unary_unary(path)
+        try:
+            reply = await call(api.encode(request), timeout=timeout_s, metadata=metadata)
+        except grpc.RpcError as failure:
+            raise read_error(failure) from None
+        return api.decode_reply(type(request), reply)
+
+    def executor(self, address: str) -> Any:
+        """Return a stub for the methods of an executor. Raises InvalidArgument if a certificate cannot be read."""
+        return rpc.ExecutorStub(self._channel(address, to_master=False))
+
+    def read_executor(self, address: str, uid: str, method: str, request: bytes) -> Any:
+        """Return a call that yields the encoded replies of an executor."""
+        return call_executor(self._channel(address, to_master=False), uid, method, request)
+
+    def session(self, address: str, messages: AsyncIterator[Any], metadata: Metadata) -> Any:
+        """Open the session of an executor with a master. Return the call, which yields the answers."""
+        return rpc.SessionsStub(self._channel(address)).Session(messages, metadata=metadata)
+
+    async def why(self, address: str, error: grpc.aio.AioRpcError) -> str:
+        """Explain in one line why a call failed."""
+        details = str(error.details() or error.code().name)
+        if self._credentials is None:
+            return details
+        return await asyncio.to_thread(self._credentials.explain, address, details) or details
+
+    async def close(self) -> None:
+        for channel in (*self._old, *self._channels.values()):
+            await channel.close()
+
+    def _channel(self, address: str, *, to_master: bool = True) -> grpc.aio.Channel:
+        if self._credentials is not None and (stamp := self._credentials.stamp()) != self._stamp:
+            self._stamp = stamp
+            self._retire(*self._channels.values())
+            self._channels.clear()
+        channel = self._channels.pop((address, to_master), None) or open_aio_channel(
+            address, self._credentials, self._options, to_master=to_master
+        )
+        self._channels[address, to_master] = channel
+        if len(self._channels) > CHANNELS_MAX:
+            self._retire(self._channels.pop(next(iter(self._channels))))
+        return channel
+
+    def _retire(self, *channels: grpc.aio.Channel) -> None:
+        """Keep channels for a while, for their calls. gRPC closes one that has no reference."""
+        now_s = time.monotonic()
+        self._old = {one: since_s for one, since_s in self._old.items() if now_s - since_s < RETIRED_S}
+        self._old |= dict.fromkeys(channels, now_s)

@@ -1,0 +1,192 @@
+"""Handlers for tokens, joining and secrets. Each replaces `State.access`, so that readers notice a change."""
+
+from collections.abc import Container, Iterable
+
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated
+from tiflow.sched.state.commands import (
+    AddToken,
+    AdmitExecutor,
+    CloseJoining,
+    DeleteSecret,
+    OpenJoining,
+    PutSecret,
+    RequireAuth,
+    RevokeCertificates,
+    RevokeToken,
+    UseToken,
+)
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import (
+    AccessToken,
+    Group,
+    Job,
+    OpenJoin,
+    Secret,
+    group_spec,
+)
+from tiflow.spec.model import SECRET_FILE
+
+HOUR_HAS_PASSED = "the first hour of the cluster has passed"
+
+
+def add_token(draft: Draft, command: AddToken) -> AccessToken:
+    state, token = draft.state, command.token
+    if (known := draft.access.token(token.id)) is not None:
+        if known.digest != token.digest:
+            raise AlreadyExists(f"token {token.id} already exists; create another one")
+        return known
+    kept = tuple(one for one in draft.access.tokens if not _is_old(one, state.wall_ms - state.limits.tokens_kept_ms))
+    if len(kept) >= state.limits.tokens_max:
+        raise ResourceExhausted(
+            f"at most {state.limits.tokens_max} tokens can exist, including those that ended in the last "
+            f"{state.limits.tokens_kept_ms // 60_000} minutes; revoke some, and wait"
+        )
+    token = replace(token, created_at_ms=state.wall_ms)
+    draft.access = replace(draft.access, tokens=(*kept, token))
+    return token
+
+
+def revoke_token(draft: Draft, command: RevokeToken) -> AccessToken:
+    token = draft.access.token(command.token.id) or command.token
+    draft.access = replace(draft.access, revoked_revision=draft.state.revision)
+    return _put(draft, replace(token, revoked_at_ms=token.revoked_at_ms or draft.state.wall_ms))
+
+
+def use_token(draft: Draft, command: UseToken) -> None:
+    token = draft.access.token(command.id)
+    if token is None or token.revoked_at_ms or token.used_by not in (b"", command.by):
+        raise Unauthenticated(f"token {command.id} was already used; create another with `tiflow executor token`")
+    _put(draft, replace(token, used_by=command.by))
+
+
+def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
+    state, old = draft.state, draft.access.revoked_names
+    if command.name not in old and len(old) >= state.limits.revoked_names_max:
+        raise ResourceExhausted(f"at most {state.limits.revoked_names_max} names can be revoked; replace the CA")
+    names = old | {command.name: max(state.wall_ms, old.get(command.name, 0) + 1)}
+    names |= {f"{command.name}/{id}": state.wall_ms for id in command.join_tokens}
+    draft.access = replace(draft.access, revoked_names=names, revoked_revision=state.revision)
+
+
+def require_auth(draft: Draft, _command: RequireAuth) -> None:
+    draft.access = replace(draft.access, is_required=True, revoked_revision=draft.state.revision)
+
+
+def open_joining(draft: Draft, command: OpenJoining) -> None:
+    if draft.access.open_join is not None or draft.access.secrets:
+        return
+    state = draft.state
+    left_ms = min(command.until_ms - state.wall_ms, state.limits.open_join_ms)
+    window = OpenJoin(state.wall_ms + left_ms, state.now_ms + left_ms, masters=command.masters)
+    draft.access = replace(draft.access, open_join=window)
+
+
+def close_joining(draft: Draft, command: CloseJoining) -> None:
+    window = draft.access.open_join or OpenJoin()
+    if not window.closed:
+        draft.access = replace(draft.access, open_join=replace(window, closed=command.reason))
+
+
+def admit_executor(draft: Draft, command: AdmitExecutor) -> None:
+    state, access, executor = draft.state, draft.access, command.executor
+    window = access.open_join
+    if window is None or window.closed or window.has_expired(state.wall_ms, state.now_ms):
+        raise Unauthenticated("joining without a token is closed")
+    revoked_hosts = {one.host for one in window.executors if one.name in access.revoked_names}
+    if executor.name in access.revoked_names or executor.host in revoked_hosts:
+        raise Unauthenticated(f"an executor with the name {executor.name} or the host {executor.host} was revoked")
+    if executor in window.executors:
+        return
+    names = {one.name for one in state.executors.values()} | {one.name for one in window.executors}
+    if executor.name in names:
+        raise Unauthenticated(f"another executor has already joined as {executor.name}")
+    if len(window.executors) >= state.limits.open_join_executors_max:
+        raise Unauthenticated(f"at most {state.limits.open_join_executors_max} executors can join without a token")
+    draft.access = replace(access, open_join=replace(window, executors=(*window.executors, executor)))
+
+
+def put_secret(draft: Draft, command: PutSecret) -> Secret:
+    limits, secret = draft.state.limits, replace(command.secret, changed_at_ms=draft.state.wall_ms)
+    secrets = draft.access.secrets | {secret.name: secret}
+    if (
+        len(secrets) > limits.secrets_max
+        or sum(len(one.sealed) for one in secrets.values()) > limits.secrets_bytes_max
+    ):
+        raise ResourceExhausted(
+            f"at most {limits.secrets_max} secrets with {limits.secrets_bytes_max} bytes can exist; delete some"
+        )
+    draft.access = replace(draft.access, secrets=secrets)
+    if draft.access.open_join is not None:  # each executor can get every secret
+        close_joining(draft, CloseJoining("a secret was stored"))
+    return secret
+
+
+def delete_secret(draft: Draft, command: DeleteSecret) -> None:
+    if command.name not in draft.access.secrets:
+        raise NotFound(f"secret {command.name} not found; `tiflow secret list` lists the secrets")
+    others = {name: one for name, one in draft.access.secrets.items() if name != command.name}
+    draft.access = replace(draft.access, secrets=others)
+
+
+def secrets_of(state: State, project: str, sources: Iterable[str]) -> list[Secret]:
+    """Return the stored secrets that a job of this project names. Raises PermissionDenied and NotFound."""
+    names = [name for name in sources if not name.startswith(SECRET_FILE)]
+    for name in names:
+        if (owner := name.partition("/")[0]) != project:
+            raise PermissionDenied(
+                f'secret {name}: is only for jobs of the project {owner}, not of {project}; set project = "{owner}"'
+            )
+        if name not in state.access.secrets:
+            raise NotFound(_not_found(name))
+    return [state.access.secrets[name] for name in names]
+
+
+def secret_sources(job: Job, group: Group) -> dict[str, str]:
+    """Return the secrets of a group by variable. Workers have those of their job master."""
+    return (job.spec.groups[0] if job.spec.framework else group_spec(job, group)).secrets
+
+
+def missing_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+    """Return why the tasks of a group must wait for a secret; "": they need not. `keys` are the ids of the leader's
+    keys; None: it has all. After a restore, a secret or its key may come later than the jobs."""
+    if not (name := awaited_secret(state, job, group, keys)):
+        return ""
+    if (secret := state.access.secrets.get(name)) is None:
+        return _not_found(name)
+    return (
+        f"secret {name}: no running master has its key; start the one that has, copy "
+        f"secret-keys/{secret.key_id} into the data directory of one, or run "
+        f"`tiflow secret put {name}` again"
+    )
+
+
+def awaited_secret(state: State, job: Job, group: Group, keys: Container[str] | None) -> str:
+    """Return the name of the secret that `missing_secret` reports, or ""."""
+    for name in secret_sources(job, group).values():
+        if name.startswith(f"{job.spec.project}/") and not is_usable(state, name, keys):
+            return name
+    return ""
+
+
+def is_usable(state: State, name: str, keys: Container[str] | None) -> bool:
+    """Whether a secret exists, and the leader has its key."""
+    secret = state.access.secrets.get(name)
+    return secret is not None and (keys is None or secret.key_id in keys)
+
+
+def _not_found(name: str) -> str:
+    return f"secret {name} not found; an administrator stores it with `tiflow secret put {name}`"
+
+
+def _put(draft: Draft, token: AccessToken) -> AccessToken:
+    others = (one for one in draft.access.tokens if one.id != token.id)
+    draft.access = replace(draft.access, tokens=(*others, token))
+    return token
+
+
+def _is_old(token: AccessToken, before_ms: int) -> bool:
+    """Whether a token can be forgotten. One in a master's file would then be valid again."""
+    return not token.is_in_file and 0 < (token.revoked_at_ms or token.expires_at_ms) < before_ms

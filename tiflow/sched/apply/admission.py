@@ -1,0 +1,330 @@
+"""Validation of commands. The leader calls `admit` before it logs a command; `apply` then trusts the log.
+
+So two releases may disagree about what a valid job is, and still apply the same log with the same result. The code
+that `apply` uses never imports this module, which an import contract enforces.
+"""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from tiflow.errors import Rejected
+from tiflow.sched.apply.access import secrets_of
+from tiflow.sched.apply.schedules import spec_of_run
+from tiflow.sched.state.commands import (
+    FORMAT,
+    AddGroup,
+    AnyCommand,
+    AskOnce,
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    CloseJoining,
+    DeleteArchived,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
+    DeleteSecret,
+    DrainExecutor,
+    ExpireExecutor,
+    ExpireJob,
+    FireSchedule,
+    PruneJobs,
+    PutSchedule,
+    RecordSteps,
+    RegisterExecutor,
+    RestoreJob,
+    RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
+    SendSignal,
+    SetHold,
+    SetProject,
+    SetStorage,
+    StartWorkers,
+    StopWorkers,
+    SubmitJob,
+    TaskEvents,
+    TriggerSchedule,
+    UndrainExecutor,
+    UpdateJob,
+    WriteCheckpoints,
+)
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.model import SCHEDULE_SPEC_BYTES_MAX
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.model import (
+    CRON_CHARS_MAX,
+    ERROR_CHARS_MAX,
+    LABEL_CHARS_MAX,
+    MASTER_GROUP,
+    Framework,
+    GroupSpec,
+    JobSpec,
+)
+from tiflow.spec.packages import check_sent
+from tiflow.spec.record import check_format
+from tiflow.spec.rules import Between, Length, check_fields, check_id
+from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
+from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
+
+#: limits of this release; its leader writes them into the state
+LIMITS = ClusterLimits(backlog_per_slot_max=4_096, rerun_rows_max=2_000)
+
+_Command = TypeVar("_Command", bound=AnyCommand)
+
+
+def admit(state: State, command: _Command) -> _Command:
+    """Check a command, and return it with the size of its spec, so that `apply` need not measure it. A command that
+    was admitted before is returned unchanged.
+
+    Raises:
+        InvalidField: The command is invalid. The message names the field, its value and the remedy.
+        FailedPrecondition: A master that is not upgraded yet could not read the command.
+    """
+    if state.format < FORMAT:
+        check_format(command, state.format)
+    check = _CHECKS.get(type(command))
+    if check is None or getattr(command, "spec_bytes", False):
+        return command
+    admitted: _Command = check(state, command)
+    if type(command) is not FireSchedule and (spec := spec_to_check(state, command)) is not None:
+        _check_sent(all_groups(spec) if isinstance(spec, JobSpec) else (spec,))
+    return admitted
+
+
+def _check_sent(groups: tuple[GroupSpec, ...]) -> None:
+    for group in groups:
+        has_pack = any(one.role == "pack" for one in group.attachments)
+        if group.files is not None and not (group.files.is_sent and (has_pack or not group.files.base)):
+            raise InvalidField("files", "have not been sent; submit the job file with a client, or clone the job")
+
+
+def spec_to_check(state: State, command: AnyCommand) -> JobSpec | GroupSpec | None:
+    """Return the spec that `admit` would check, which is the only part of it that can take long."""
+    if type(command) not in _CHECKS or getattr(command, "spec_bytes", False):
+        return None
+    match command:
+        case SubmitJob(spec=spec) | RestoreJob(spec=spec) | PutSchedule(spec=spec):
+            return spec
+        case AddGroup(group=group) | StartWorkers(group=group) | UpdateJob(master=group):
+            return group
+        case RecordSteps():
+            return command.group or command.child
+        case AskOnce():
+            return spec_to_check(state, command.command)
+        case FireSchedule() | TriggerSchedule() if command.name in state.schedules:
+            return spec_of_run(state.schedules[command.name], command)
+    return None
+
+
+def ends_work(command: AnyCommand) -> bool:
+    """Whether the command ends or removes something, so that it is accepted when the disk is nearly full."""
+    if type(command) is WriteCheckpoints:
+        return not command.puts
+    return type(command.command if type(command) is AskOnce else command) in _ENDING
+
+
+_ENDING = {
+    CloseJoining,
+    DeleteArchived,
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
+    DeleteSecret,
+    DrainExecutor,
+    ExpireExecutor,
+    ExpireJob,
+    PruneJobs,
+    RevokeCertificates,
+    RevokeToken,
+    SetHold,  # to move the cluster to larger disks
+    SetStorage,  # it releases files
+    StopWorkers,
+    TaskEvents,  # their number is limited, because no more tasks are placed
+}
+
+
+def _submit_job(state: State, command: SubmitJob) -> SubmitJob:
+    check_fields(command)
+    size = _check_new(command.spec)
+    _check_secrets(state, command.spec)
+    return replace(command, spec_bytes=size)
+
+
+def _check_secrets(state: State, spec: JobSpec) -> None:
+    """Report a wrong name at once. What counts is the same check when a task is assigned."""
+    for group in all_groups(spec):
+        if group.secrets:
+            secrets_of(state, spec.project, group.secrets.values())
+
+
+def _check_new(spec: JobSpec) -> int:
+    """Check the spec of a job that starts now, and return its size in bytes."""
+    size = check_job(spec)
+    for group in all_groups(spec):
+        check_sent(group)
+        if group.items_from:
+            reason = "must be read by the client before it submits the job; only schedules read items at each run"
+            raise InvalidField("items", reason, group.items_from)
+    return size
+
+
+def _update_job(state: State, command: UpdateJob) -> UpdateJob:
+    job = state.job_of(command.uid)
+    if job is None or not job.spec.framework:
+        return command  # `apply` rejects it
+    return replace(command, spec_bytes=check_job(replace(job.spec, groups=(command.master,))))
+
+
+def _restore_job(_state: State, command: RestoreJob) -> RestoreJob:
+    return command if command.spec is None else replace(command, spec_bytes=check_job(command.spec))
+
+
+def _add_group(state: State, command: AddGroup) -> AddGroup:
+    if isinstance(command.group.work, Framework):
+        raise InvalidField("type", "only the job master of a framework job can start workers")
+    if getattr(command.group.work, "durable", False):
+        raise InvalidField("durable", "only the function of a durable job can start steps")
+    if command.group.secrets and (job := state.job_of(command.uid)) is not None:
+        secrets_of(state, job.spec.project, command.group.secrets.values())
+    return replace(command, spec_bytes=_check_added(command.group))
+
+
+def _check_added(group: GroupSpec) -> int:
+    """Check the spec of a group that is added to an open job, and return its size in bytes."""
+    check_regex_count((group,))
+    check_group(group)
+    check_sent(group)
+    if group.after:
+        reason = "is not supported for a group of an open job; add the group when the other groups have ended"
+        raise InvalidField("after", reason)
+    return check_size(group)
+
+
+def _start_workers(state: State, command: StartWorkers) -> StartWorkers:
+    size, group = _check_added(command.group), command.group
+    if group.name == MASTER_GROUP:
+        raise InvalidField("name", "is reserved for the job master; use another name", group.name)
+    job = state.job_of(command.uid)
+    master = job.spec.groups[0].work if job is not None and job.spec.framework else None
+    work = group.work
+    if isinstance(master, Framework) and not (isinstance(work, Framework) and work.kind and work.type == master.type):
+        raise InvalidField("type", f"workers of this job must have the type {master.type} and a kind")
+    return replace(command, spec_bytes=size)
+
+
+def _record_steps(state: State, command: RecordSteps) -> RecordSteps:
+    begin, group, child = command.begin, command.group, command.child
+    if (placement := state.placements.get(command.placement)) is None:
+        return RecordSteps(command.placement)  # `apply` ignores it
+    project, kinds = state.jobs[placement.job_id].spec.project, {spec.kind for spec in begin}
+    parts = [part for part in (command.outcome, group, child) if part is not None]
+    allowed = {CALL} if group else {JOB} if child else {CALL, JOB, END} if command.outcome else {SLEEP, SIGNAL}
+    if (
+        len(parts) > 1
+        or not kinds <= allowed
+        or len({spec.number for spec in begin}) != len(begin)
+        or (len(begin) != group.count if group else len(begin) > 1)
+        or (command.has_failed and len(begin) != 1)
+        or any(spec.wait_ms is not None for spec in begin if spec.kind not in (SLEEP, SIGNAL))
+        or any(spec.needs and not (group or command.outcome) for spec in begin)
+    ):
+        raise InvalidField("begin", "does not match the other fields; use the same release of tiflow everywhere")
+    if group is not None:
+        if not getattr(group.work, "durable", False) or group.name == MASTER_GROUP:
+            raise InvalidField("group", "must consist of steps")
+        if group.secrets:
+            secrets_of(state, project, group.secrets.values())
+        return replace(command, spec_bytes=_check_added(group))
+    if child is not None:
+        if not child.durable:
+            raise InvalidField("child", "must be a durable job")
+        _check_secrets(state, replace(child, project=project))
+        return replace(command, spec_bytes=_check_new(child))
+    return command
+
+
+def _ask_once(state: State, command: AskOnce) -> AskOnce:
+    return replace(command, command=admit(state, command.command))
+
+
+def _put_schedule(state: State, command: PutSchedule) -> PutSchedule:
+    """Check everything except the cron line, which `tiflow.spec.cron` has already parsed."""
+    check_fields(command)
+    if not command.spec.durable:  # a deployed function can be started by its name, so it needs no times
+        Length(1, CRON_CHARS_MAX).check("cron", command.cron)
+        Between(1, 1 << 53).check("next_at_ms", command.next_at_ms)
+    check_job(replace(command.spec, id=command.name))
+    for group in all_groups(command.spec):
+        check_sent(group)
+    known = state.schedules.get(command.name)
+    if command.replaces and known is not None and known.spec.project != command.spec.project:
+        # the new project could cancel and delete the runs of the old one
+        reason = f"must be {known.spec.project}, as before; to move the schedule, delete it and create it again"
+        raise InvalidField("project", reason, command.spec.project)
+    _check_secrets(state, command.spec)
+    size = check_size(command.spec)
+    if size > SCHEDULE_SPEC_BYTES_MAX:
+        reason = (
+            f"must have at most {SCHEDULE_SPEC_BYTES_MAX} bytes for a schedule, got {size}; let a task read the items"
+        )
+        raise InvalidField("spec", reason)
+    return replace(command, spec_bytes=size)
+
+
+def _trigger_schedule(state: State, command: TriggerSchedule) -> TriggerSchedule:
+    check_fields(command)
+    schedule = state.schedules.get(command.name)
+    return command if schedule is None else replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
+
+
+def _fire_schedule(state: State, command: FireSchedule) -> FireSchedule:
+    """Store an error in the command, and so in the schedule: there is no caller that would receive it."""
+    schedule = state.schedules.get(command.name)
+    if schedule is None or not command.job_id or command.failure:
+        return command
+    try:
+        return replace(command, spec_bytes=_check_new(spec_of_run(schedule, command)))
+    except Rejected as error:
+        return replace(command, items={}, failure=str(error)[:ERROR_CHARS_MAX])
+
+
+def _register_executor(_state: State, command: RegisterExecutor) -> RegisterExecutor:
+    check_fields(command)
+    for key, value in command.labels.items():
+        check_id("labels", key)
+        Length(0, LABEL_CHARS_MAX).check(f"labels.{key}", value)
+    check_resources(command.capacity, "capacity")
+    return command
+
+
+def _check_fields(_state: State, command: _Command) -> _Command:
+    check_fields(command)
+    return command
+
+
+_CHECKS: dict[type, Callable[[State, Any], Any]] = {
+    AddGroup: _add_group,
+    AskOnce: _ask_once,
+    DrainExecutor: _check_fields,
+    FireSchedule: _fire_schedule,
+    PutSchedule: _put_schedule,
+    RecordSteps: _record_steps,
+    SendSignal: _check_fields,
+    RegisterExecutor: _register_executor,
+    RestoreJob: _restore_job,
+    RetryTasks: _check_fields,
+    SetProject: _check_fields,
+    StartWorkers: _start_workers,
+    SubmitJob: _submit_job,
+    TriggerSchedule: _trigger_schedule,
+    UndrainExecutor: _check_fields,
+    UpdateJob: _update_job,
+}

@@ -1,0 +1,96 @@
+"""Checkpoints that the masters store. The log orders all writes, so `apply` checks their fences.
+
+A large value is a file on a majority of the masters before its command is proposed. The names of files increase, and
+`State.files_from` is the lowest one that a command may still introduce. So a master can delete a file below it that
+no checkpoint has, without a clock and without asking another master.
+"""
+
+from typing import Final
+
+from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.sched.state.checkpoint_table import CheckpointChange
+from tiflow.sched.state.commands import WriteCheckpoints
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import MASTERS, Saved
+
+GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
+#: Holders that the leader uses; real names have no spaces. COPIED writes the checkpoints of the job that this one
+#: continues: with attempt 0, and with 1 in the last command, after which its commands are ignored. IMPORTED writes
+#: those of a database that is still in use.
+COPIED: Final = "checkpoints copied"
+IMPORTED: Final = "checkpoints imported"
+
+
+def write_checkpoints(draft: Draft, command: WriteCheckpoints) -> None:
+    state, uid = draft.state, command.uid
+    if (state.storage.place == MASTERS) == (command.holder == IMPORTED):
+        raise FailedPrecondition("the checkpoints of this cluster have been moved")
+    values: dict[str, Saved | None] = dict.fromkeys(command.deletions) | {one.key: one for one in command.puts}
+    fences: dict[str, int | None]
+    if command.holder == IMPORTED:
+        if uid in state.deleted:
+            return
+        fences = dict(command.fences)
+    elif uid not in state.job_ids:
+        raise NotFound(f"job with uid {uid} not found: it was deleted")
+    elif command.holder == COPIED:
+        if COPIED in state.checkpoints.of(uid).fences:
+            return
+        fences = {COPIED: 0} if command.attempt else {}
+    else:
+        fences = _raise_fence(state, command)
+    if any(one.file and is_garbage(state, one.file) for one in command.puts):
+        raise FailedPrecondition("the value of a checkpoint was deleted before it was copied")
+    _check_limits(state, uid, values)
+    draft.checkpoints.append(CheckpointChange(uid, values, fences))
+    draft.files_from = max(state.files_from, command.files_from)
+
+
+def is_garbage(state: State, file: str) -> bool:
+    """Whether no checkpoint has this file, now or later."""
+    return file < state.files_from and file not in state.checkpoints.files
+
+
+def replaced(holder: str, attempt: int, current: int) -> FailedPrecondition:
+    """Return the error for an attempt that is below its fence."""
+    member = f"worker {holder.partition(GROUP_SEPARATOR)[0]}" if holder else "job master"
+    return FailedPrecondition(f"attempt {attempt} of the {member} has been replaced by attempt {current}")
+
+
+def _raise_fence(state: State, command: WriteCheckpoints) -> dict[str, int | None]:
+    known, holder = state.checkpoints.of(command.uid).fences, command.holder
+    if command.attempt < known.get(holder, 0):
+        raise replaced(holder, command.attempt, known[holder])
+    if _is_removed(state, command.uid, holder):
+        raise FailedPrecondition(f"worker {holder.partition(GROUP_SEPARATOR)[0]} has been removed from its job")
+    fences: dict[str, int | None] = {}
+    if holder not in known and len(known) >= (most := state.limits.job_fences_max):
+        fences = {other: None for other in known if _is_removed(state, command.uid, other)}
+        if not fences:
+            raise ResourceExhausted(f"the checkpoints of a job can have at most {most} holders; reuse their names")
+    return fences | {holder: command.attempt}
+
+
+def _is_removed(state: State, uid: int, holder: str) -> bool:
+    """Whether the holder is a worker whose group is gone. It cannot write, so it needs no fence."""
+    name, separator, position = holder.rpartition(GROUP_SEPARATOR)
+    if not separator or "/" not in name or not state.jobs[state.job_ids[uid]].spec.framework:
+        return False
+    group = state.groups.get((uid, name.rpartition("/")[0]))
+    return group is None or str(group.position) != position
+
+
+def _check_limits(state: State, uid: int, values: dict[str, Saved | None]) -> None:
+    job, limits = state.checkpoints.of(uid), state.limits
+    old = [job.values[key] for key in values if key in job.values]
+    new = [saved for saved in values.values() if saved is not None]
+    keys, size = len(new) - len(old), sum(one.size for one in new) - sum(one.size for one in old)
+    if keys > 0 and len(job.values) + keys > limits.job_checkpoints_max:
+        raise ResourceExhausted(f"a job can have at most {limits.job_checkpoints_max} checkpoints; delete some")
+    if keys > 0 and state.checkpoints.count + keys > limits.checkpoints_max:
+        raise ResourceExhausted(f"the masters store at most {limits.checkpoints_max} checkpoints; delete old jobs")
+    if size > 0 and job.bytes + size > limits.job_checkpoint_bytes_max:
+        raise ResourceExhausted(
+            f"the checkpoints of a job can have at most {limits.job_checkpoint_bytes_max} bytes; delete some"
+        )

@@ -1,0 +1,82 @@
+"""Starts the job in `on_failure` or `on_success`, in the same command that ends its cause.
+
+So there is no moment at which a notification is due but not stored. From then on it is an ordinary job, which needs
+neither the job that has ended nor this leader. Decision 44 has the reasons.
+"""
+
+from itertools import chain, islice
+
+from msgspec.structs import replace
+
+from tiflow.sched.apply.jobs import add_job, with_deadlines
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
+from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
+
+NAME_CHARS_MAX = 100  #: of the name of the cause in an id; the rest of the id fits behind it
+
+
+def follow_job(draft: Draft, job: Job) -> Job:
+    """Start the follow-up of a job that has ended, and return the job with a reference to it."""
+    status = job_state(job, draft.groups_of(job))
+    spec = {JobState.FAILED: job.spec.on_failure, JobState.FINISHED: job.spec.on_success}.get(status)
+    if spec is None or (job.follow_up and job.follow_up.cause == status):  # it has computed a lost result again
+        return job
+    schedules = (one.name for one in draft.schedules.values() if one and job.uid in one.runs)
+    cause = Cause(
+        status.value,
+        job.id,
+        _error(draft, job) if status is JobState.FAILED else "",
+        draft.state.schedule_of.get(job.uid) or next(schedules, ""),
+        job.submitted_at_ms,
+        job.started_at_ms,
+        job.ended_at_ms,
+    )
+    return replace(job, follow_up=_start(draft, spec, job, cause))
+
+
+def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:
+    """Start `on_failure` for a run that could not start, and return the schedule with a reference to it. Only one is
+    active at a time, because no quota limits them."""
+    state = draft.state
+    earlier = state.job_of(schedule.follow_up.uid) if schedule.follow_up else None
+    if schedule.spec.on_failure is None or (earlier is not None and not earlier.ended_at_ms):
+        return schedule
+    error = schedule.note[: state.limits.error_chars_max]
+    cause = Cause("NotStarted", error=error, schedule=schedule.name, ended_at_ms=state.wall_ms)
+    return replace(schedule, follow_up=_start(draft, schedule.spec.on_failure, schedule, cause))
+
+
+def _start(draft: Draft, spec: JobSpec, owner: Job | Schedule, cause: Cause) -> FollowUp:
+    """Quotas do not apply: a full quota may be what it reports, and it takes the place of the job that has ended."""
+    state, limits, project = draft.state, draft.state.limits, owner.spec.project
+    if project not in state.projects and project != DEFAULT_PROJECT:
+        return FollowUp(cause.state, refusal=f"project {project} was deleted")
+    if len(state.jobs) >= 2 * limits.jobs_max or state.spec_bytes >= 2 * limits.specs_bytes_max:
+        return FollowUp(cause.state, refusal="the masters have no room for more jobs")
+    name = (cause.job_id or cause.schedule)[:NAME_CHARS_MAX]
+    prefix = f"{name}.on-{'success' if cause.state == JobState.FINISHED else 'failure'}-"
+    uid = max(draft.revision, state.revision) + 1  # a command may start several jobs, and each needs its own revision
+    while (id := f"{prefix}{uid}") in state.jobs or id in draft.jobs or id in state.archived_jobs.uids:
+        uid += 1
+    draft.revision = uid
+    spec = replace(spec, id=id, project=project, groups=tuple(replace(one, cause=cause) for one in spec.groups))
+    # no client has an empty token; the size of the whole spec is an upper bound that the leader has measured
+    job = Job(id, uid, spec, "", state.wall_ms, mod_revision=uid, spec_bytes=owner.spec_bytes)
+    add_job(draft, with_deadlines(job, state.now_ms))
+    return FollowUp(cause.state, id, uid)
+
+
+def _error(draft: Draft, job: Job) -> str:
+    """Return why a job has failed, with the error of the first task that has failed."""
+    state = draft.state
+    failed = (
+        state.results.of_group(job.uid, one.name, failed_only=True) for one in draft.groups_of(job) if one.failed
+    )
+    new = ((number, row) for (uid, number), row in draft.results.items() if uid == job.uid and row)
+    rows = chain((found for rows in failed for found in islice(rows, 1)), new)
+    first = min(((number, row) for number, row in rows if row.outcome == "failed"), default=None)
+    of_task = f"task {first[1].group}/{first[1].start}: {first[1].error}" if first else ""
+    if (job.spec.framework or job.spec.durable) and job.failure:  # it has the error of the job master
+        of_task = ""
+    return ": ".join(filter(None, (job.failure, of_task)))[: state.limits.error_chars_max]

@@ -1,0 +1,361 @@
+"""Handlers that submit, pause, resume, cancel, expire and delete jobs, and that rerun tasks whose result was lost."""
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.submissions import parse_token, repeated
+from tiflow.sched.apply.tasks import fresh_runs, runs, unset_succeeded
+from tiflow.sched.state.commands import (
+    CancelJob,
+    DeleteJob,
+    ExpireJob,
+    PauseJob,
+    RerunLost,
+    ResumeJob,
+    SubmitJob,
+    TriggerSchedule,
+)
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    JOB_TERMINAL,
+    Group,
+    Job,
+    Pruned,
+    ResultRow,
+    Retry,
+    Submission,
+    job_state,
+)
+from tiflow.spec.model import JobSpec, Millis
+
+Submitted: TypeAlias = Job | Submission | Pruned  #: the latter two: it was submitted before, and has left the state
+
+
+def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
+    """Submit a job. Return it, or the one that was submitted before with the same token."""
+    job = submit_once(draft, command.spec, command)
+    if command.from_uid and job.id in draft.jobs:
+        job = draft.jobs[job.id] = replace(draft.jobs[job.id], from_uid=command.from_uid)
+    return job
+
+
+def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedule) -> Submitted:
+    """Start a job for a client, unless its request is a repeated one."""
+    state, token = draft.state, command.token
+    if (existing := state.jobs.get(spec.id)) is not None and existing.token == token:
+        return existing
+    if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
+        return earlier
+    job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
+    if state.format >= Submission.since:
+        draft.submission = Submission(*parse_token(token), job.id, job.uid, state.now_ms)
+    return job
+
+
+def id_is_taken(job_id: str) -> AlreadyExists:
+    return AlreadyExists(f"job {job_id} already exists; use another id, or delete the job when it has ended")
+
+
+def check_room(state: State, job_id: str, spec_bytes: int) -> None:
+    """Raise ResourceExhausted if the state has no room for another job."""
+    if len(state.jobs) >= state.limits.jobs_max:
+        raise ResourceExhausted(
+            f"at most {state.limits.jobs_max} jobs can exist, apart from archived ones; wait until some have ended, "
+            "or submit many tasks as one job; `tiflow cluster status` shows whether the archive is available"
+        )
+    check_specs(state, f"job {job_id}", spec_bytes)
+
+
+def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job | Pruned:
+    """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
+    raises."""
+    state, limits = draft.state, draft.state.limits
+    existing = state.jobs.get(spec.id)
+    if existing is not None and existing.token == token:
+        return existing
+    if existing is not None or spec.id in state.archived_jobs.uids:
+        raise id_is_taken(spec.id)
+    if (pruned := state.pruned.get(token)) is not None:
+        return pruned
+    if state.now_ms - token_at_ms > limits.submit_window_ms:
+        # a job with this token may have run and been deleted: it must not run twice
+        hours = limits.submit_window_ms // 3_600_000
+        raise FailedPrecondition(
+            f"job {spec.id}: its token is older than {hours} h; check that the clocks of client and masters agree"
+        )
+    check_room(state, spec.id, spec_bytes)
+    check_quotas(state, spec)
+    uid = state.revision
+    job = Job(
+        spec.id,
+        uid,
+        spec,
+        token,
+        submitted_at_ms=state.wall_ms,
+        mod_revision=uid,
+        spec_bytes=spec_bytes,
+    )
+    job = with_deadlines(job, state.now_ms)
+    add_job(draft, job)
+    return job
+
+
+def with_deadlines(job: Job, now_ms: Millis) -> Job:
+    """Set the deadlines of a job that starts now."""
+    return replace(
+        job,
+        deadline_at_ms=now_ms + job.spec.job_timeout_ms if job.spec.job_timeout_ms else 0,
+        queue_deadline_at_ms=now_ms + job.spec.queue_timeout_ms if job.spec.queue_timeout_ms else 0,
+    )
+
+
+def add_job(draft: Draft, job: Job) -> None:
+    """Draft a new job and its groups."""
+    draft.jobs[job.id] = job
+    for group in new_groups(job):
+        draft.groups[job.uid, group.name] = group
+        if not group.count:
+            draft.touched[job.uid] = None  # an empty group has ended, and perhaps the job
+
+
+def new_groups(job: Job) -> Iterator[Group]:
+    """Yield the groups of a new job in their initial state."""
+    for position, group in enumerate(job.spec.groups):
+        yield Group(job.uid, group.name, position, group.count, held=bool(group.after))
+
+
+def check_specs(state: State, what: str, more_bytes: int) -> None:
+    """Raise ResourceExhausted, which names the limit and the remedy, if the specs of all jobs would become too large:
+    masters keep them in memory and in each snapshot. `what`: the new job, group or schedule, for the error."""
+    most = state.limits.specs_bytes_max
+    if state.spec_bytes + more_bytes > most:
+        raise ResourceExhausted(
+            f"{what}: its spec has {more_bytes} bytes, and the specs of all jobs, pools and schedules have "
+            f"{state.spec_bytes} (at most {most} in total); delete jobs that have ended, or remove them sooner "
+            "([metadata] retention); pass long lists of items as the URL of a file or in the result store"
+        )
+
+
+def cancel_job(draft: Draft, command: CancelJob) -> None:
+    """Cancel waiting tasks now. Running tasks end when their executor reports it, or is lost."""
+    if not command.if_orphan or command.uid in draft.state.orphans:  # else its parent was retried meanwhile
+        cancel(draft, find_job(draft.state, command.job_id, command.uid))
+
+
+def cancel(draft: Draft, job: Job) -> None:
+    """Cancel a job. No effect if it has ended or is closed."""
+    if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
+        close_job(draft, replace(job, cancel_requested=True))
+
+
+def pause_job(draft: Draft, command: PauseJob) -> None:
+    """Place no more tasks. Tasks that are placed, even if they have not started, run to their end."""
+    job = find_job(draft.state, command.job_id, command.uid)
+    if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
+        _set_paused(draft, job, paused=True)
+
+
+def resume_job(draft: Draft, command: ResumeJob) -> None:
+    job = find_job(draft.state, command.job_id, command.uid)
+    if not job.closed:
+        _set_paused(draft, job, paused=False)
+
+
+def expire_job(draft: Draft, command: ExpireJob) -> str:
+    """Fail a job whose deadline has passed. Return the reason; "": no deadline has passed."""
+    now_ms, job = draft.state.now_ms, draft.job(command.uid)
+    if job is None:
+        return ""
+    if 0 < job.deadline_at_ms <= now_ms:
+        failure = f"timed out after {job.spec.job_timeout_ms} ms (job-timeout)"
+    elif 0 < job.queue_deadline_at_ms <= now_ms:
+        failure = f"timed out after {job.spec.queue_timeout_ms} ms without a placed task (queue-timeout)"
+    else:
+        return ""
+    close_job(draft, replace(job, failure=failure))
+    return failure
+
+
+def delete_job(draft: Draft, command: DeleteJob) -> None:
+    if command.uid in draft.state.deleted:
+        return
+    job = find_job(draft.state, command.job_id, command.uid)
+    status = job_state(job, draft.state.groups_of(job))
+    if status not in JOB_TERMINAL:
+        raise FailedPrecondition(f"job {job.id} is {status}; cancel it, then delete it when it has ended")
+    check_deletions(draft.state, 1)
+    draft.deleted_jobs.append(job)
+
+
+def check_deletions(state: State, count: int) -> None:
+    """Raise ResourceExhausted if there is no room for the notes of more deletions."""
+    if len(state.deleted) + count > (most := state.limits.deleted_max):
+        raise ResourceExhausted(
+            f"{most} deletions of jobs are not in the metadata database yet; check that it can be reached "
+            "(`tiflow cluster status`)"
+        )
+
+
+def rerun_lost(draft: Draft, command: RerunLost) -> None:
+    state = draft.state
+    job = state.job_of(command.uid)
+    row = state.results.get((command.uid, command.row))
+    if job is None or row is None:
+        raise NotFound(f"result row {command.row} of the job with uid {command.uid} not found")
+    if job.spec.framework:
+        raise FailedPrecondition(f"job {job.id}: results of a job master and its workers cannot be computed again")
+    if row.outcome != "succeeded" or not row.start <= command.index < row.stop:
+        raise InvalidArgument(
+            f"index: task {command.index} has no successful result in row {command.row} of job {job.id}"
+        )
+    executor = state.executors.get(row.executor)
+    bit = 1 << (command.index - row.start)
+    rerun = int.from_bytes(row.rerun, "little")
+    if command.files_stop:
+        missing = ((bit << max(0, min(command.files_stop, row.stop) - command.index)) - bit) & ~rerun
+        if missing and job.spec.on_lost_result == "rerun" and not job.closed:
+            _run_again(draft, job, command.row, missing)
+        return
+    if rerun & bit or job.closed:
+        return
+    url = _urls(row)[command.index - row.start]
+    if url is None:
+        return  # the result is in the row itself
+    alive = executor is not None and executor.alive and executor.incarnation == row.incarnation
+    if not command.missing and (alive or url):
+        return  # the result can still be fetched
+    if job.spec.on_lost_result == "fail":
+        unset_succeeded(draft, (job.uid, row.group), command.index)
+        draft.results[command.uid, command.row] = _with_rerun(row, rerun | bit)
+        _add_lost_step(draft, job, row, bit, again=False)
+        _fail_after_loss(draft, job, row, command.index)
+        return
+    _run_again(draft, job, command.row, bit)
+    if not command.missing and command.others_from >= 0:
+        stop = min(job.result_rows, command.others_from + state.limits.rerun_rows_max)
+        for number in range(command.others_from, stop):
+            other = draft.results.get((job.uid, number)) or state.results.get((job.uid, number))
+            if other is None or (other.executor, other.incarnation) != (row.executor, row.incarnation):
+                continue
+            if bits := _lost_bits(other):
+                _run_again(draft, job, number, bits)
+
+
+def runs_again(state: State, command: RerunLost) -> bool:
+    """Whether an earlier command has already handled the loss of this result."""
+    row = state.results.get((command.uid, command.row))
+    return row is not None and bool(int.from_bytes(row.rerun, "little") >> max(0, command.index - row.start) & 1)
+
+
+def _lost_bits(row: ResultRow) -> int:
+    """Return a bit set of the results of a row that were lost with its executor and whose tasks do not run again
+    yet."""
+    if row.outcome != "succeeded" or not row.results:
+        return 0
+    lost = sum((url == "") << offset for offset, url in enumerate(_urls(row)))
+    return lost & ~int.from_bytes(row.rerun, "little")
+
+
+def _urls(row: ResultRow) -> list[str | None]:
+    """Return the URL of each result of a row; "": stored by its executor; None: stored in the row itself.
+
+    Does not use `decode_results`: the leader has checked the results, with limits that may differ between releases.
+    """
+    return [None if isinstance(one, bytes) else "".join(one[2:3]) for one in msgpack.decode(row.results)]
+
+
+def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
+    """Rerun the tasks of a result row whose bits are set. They had succeeded."""
+    row = draft.results.get((job.uid, number)) or draft.state.results[job.uid, number]
+    key = (job.uid, row.group)
+    group = draft.group(key)
+    assert group is not None, f"row {number} of job {job.id} has no group"
+    draft.results[job.uid, number] = _with_rerun(row, int.from_bytes(row.rerun, "little") | bits)
+    _add_lost_step(draft, job, row, bits, again=True)
+    for start, stop in runs(bits, row.start):
+        for index in range(start, stop):
+            unset_succeeded(draft, key, index)
+        draft.retries[(*key, start)] = Retry(start, row.attempt + 1, draft.state.now_ms, stop=stop)
+    draft.groups[key] = replace(group, succeeded=group.succeeded - bits.bit_count())
+    draft.jobs[job.id] = replace(job, ended_at_ms=0)
+
+
+def _add_lost_step(draft: Draft, job: Job, row: ResultRow, bits: int, *, again: bool) -> None:
+    draft.add_steps(
+        job.uid, list(runs(bits, row.start)), ("result-lost", row.group, row.attempt, row.executor, "", again)
+    )
+
+
+def _fail_after_loss(draft: Draft, job: Job, row: ResultRow, index: int) -> None:
+    """Change a task from succeeded to failed, and fail its job."""
+    key = (job.uid, row.group)
+    error = f"the result of task {index} of group {row.group} was lost (on-lost-result = fail)"
+    chunk, bit = (*key, index // CHUNK_TASKS), 1 << (index % CHUNK_TASKS)
+    ended = draft.chunk(chunk)
+    draft.ended[chunk] = replace(ended, failed=ended.failed | bit)
+    group = draft.state.groups[key]
+    draft.groups[key] = replace(group, succeeded=group.succeeded - 1, failed=group.failed + 1)
+    draft.results[job.uid, job.result_rows] = ResultRow(
+        row.group,
+        index,
+        index + 1,
+        row.attempt,
+        row.executor,
+        row.incarnation,
+        "failed",
+        error=error,
+        ended_at_ms=draft.state.wall_ms,
+    )
+    close_job(draft, replace(job, failure=error, ended_at_ms=0, result_rows=job.result_rows + 1))
+
+
+def close_job(draft: Draft, job: Job) -> None:
+    """Close a job that was canceled, has failed, or is done: cancel its waiting tasks. Running tasks end later."""
+    draft.jobs[job.id] = replace(job, paused=False, deadline_at_ms=0, queue_deadline_at_ms=0)
+    for group in draft.groups_of(job):
+        key = (job.uid, group.name)
+        _add_canceled_steps(draft, group, job.failure)
+        draft.groups[key] = replace(group, closed=True)
+        draft.closed.append(key)
+    # retries that this command has drafted; others are deleted when it is committed
+    draft.retries = {key: retry for key, retry in draft.retries.items() if key[0] != job.uid}
+    draft.touched[job.uid] = None
+
+
+def _add_canceled_steps(draft: Draft, group: Group, why: str) -> None:
+    """Add steps for the waiting tasks of a group that is being closed."""
+    if group.closed or group.was_skipped:
+        return
+    key = (group.uid, group.name)
+    draft.add_steps(group.uid, fresh_runs(draft.state, group), ("canceled", group.name, 0, "", why, False))
+    for index in sorted(draft.state.retries.get(key, ())):
+        if (retry := draft.retry(key, index)) is not None:
+            details = ("canceled", group.name, retry.attempt - 1, "", why, False)
+            draft.add_steps(group.uid, [(retry.index, retry.stop)], details)
+
+
+def _set_paused(draft: Draft, job: Job, *, paused: bool) -> None:
+    if job.paused is paused:
+        return
+    draft.jobs[job.id] = replace(job, paused=paused)
+    for group in draft.state.groups_of(job):
+        draft.groups[job.uid, group.name] = group  # `commit` then updates the queues, which depend on `paused`
+
+
+def find_job(state: State, job_id: str, uid: int) -> Job:
+    """Return a job. Raises NotFound. If `uid` is 0, any job with this id is returned."""
+    job = state.jobs.get(job_id)
+    if job is None or uid not in (0, job.uid):
+        raise NotFound(f"job {job_id}{f' with uid {uid}' if uid else ''} not found; `tiflow job list` lists the jobs")
+    return job
+
+
+def _with_rerun(row: ResultRow, bits: int) -> ResultRow:
+    return replace(row, rerun=bits.to_bytes((row.stop - row.start + 7) // 8, "little"))

@@ -1,0 +1,317 @@
+"""The replicated state machine: the same entries in the same order give the same state on every master.
+
+A handler reads the state and writes its changes to a draft. It does no I/O and reads no clock. Only `apply` changes
+the state, after the handler has returned, so a command that is rejected changes nothing.
+
+Source: Schneider, "Implementing fault-tolerant services using the state machine approach" (1990), section 2.
+"""
+
+from collections.abc import Callable, Iterator
+from hashlib import sha256
+from typing import Any, TypeAlias
+
+from msgspec import MsgspecError, Struct
+from msgspec.structs import replace
+
+from tiflow.errors import Internal, Rejected
+from tiflow.sched.apply.access import (
+    add_token,
+    admit_executor,
+    close_joining,
+    delete_secret,
+    open_joining,
+    put_secret,
+    require_auth,
+    revoke_certificates,
+    revoke_token,
+    use_token,
+)
+from tiflow.sched.apply.archive import add_archive_changes, delete_archived, import_jobs, set_storage
+from tiflow.sched.apply.checkpoints import write_checkpoints
+from tiflow.sched.apply.executors import drain_executor, expire_executor, register_executor, undrain_executor
+from tiflow.sched.apply.hold import set_hold
+from tiflow.sched.apply.job_events import add_events, note_build
+from tiflow.sched.apply.jobs import (
+    cancel_job,
+    delete_job,
+    expire_job,
+    pause_job,
+    rerun_lost,
+    resume_job,
+    submit_job,
+)
+from tiflow.sched.apply.members import ask_once, start_workers, stop_workers, update_job
+from tiflow.sched.apply.pools import add_group, cancel_tasks, close_groups
+from tiflow.sched.apply.projects import delete_project, set_project
+from tiflow.sched.apply.prune import prune_jobs, restore_job
+from tiflow.sched.apply.retry import retry_tasks
+from tiflow.sched.apply.schedules import (
+    delete_schedule,
+    fire_schedule,
+    pause_schedule,
+    put_schedule,
+    rewind_schedule,
+    trigger_schedule,
+)
+from tiflow.sched.apply.settle import settle
+from tiflow.sched.apply.steps import end_timers, record_steps, send_signal, suspend_job
+from tiflow.sched.apply.tasks import block_tasks, place_tasks, task_events
+from tiflow.sched.apply.unarchive import unarchive_job
+from tiflow.sched.state.commands import (
+    FORMAT,
+    AddGroup,
+    AddToken,
+    AdmitExecutor,
+    AnyCommand,
+    AskOnce,
+    BlockTasks,
+    CancelJob,
+    CancelTasks,
+    CloseGroups,
+    CloseJoining,
+    DeleteArchived,
+    DeleteJob,
+    DeleteProject,
+    DeleteSchedule,
+    DeleteSecret,
+    DrainExecutor,
+    EndTimers,
+    ExpireExecutor,
+    ExpireJob,
+    FireSchedule,
+    ImportJobs,
+    MarkState,
+    NoteBuild,
+    OpenJoining,
+    PauseJob,
+    PauseSchedule,
+    PlaceTasks,
+    PruneJobs,
+    PutSchedule,
+    PutSecret,
+    RecordSteps,
+    RegisterExecutor,
+    RequireAuth,
+    RerunLost,
+    RestoreJob,
+    ResumeJob,
+    RetryTasks,
+    RevokeCertificates,
+    RevokeToken,
+    RewindSchedule,
+    SendSignal,
+    SetFormat,
+    SetHold,
+    SetLimits,
+    SetProject,
+    SetStorage,
+    StartWorkers,
+    StopWorkers,
+    SubmitJob,
+    SuspendJob,
+    TaskEvents,
+    TriggerSchedule,
+    UnarchiveJob,
+    UndrainExecutor,
+    UpdateJob,
+    UseToken,
+    WriteCheckpoints,
+    decode_entry,
+)
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.digest import next_digest
+from tiflow.sched.state.draft import ArchiveChange, Draft
+from tiflow.sched.state.model import Mark
+from tiflow.sched.state.snapshot import decode_state, encode_state
+from tiflow.spec.record import clear_newer_fields
+
+MARKS_MAX = 100  #: a part of the format: marks are in the state
+
+Handler: TypeAlias = Callable[[Draft, Any], Any]
+
+
+class Reply(Struct, frozen=True):
+    """The result of a command. `value` is the return value of its handler."""
+
+    revision: int  #: revision of the command
+    value: Any = None
+    error: Rejected | None = None  #: the command was rejected and changed nothing
+
+
+class UnreadableEntry(Exception):
+    """An entry or a snapshot was written by a newer release. The process must stop: if it skipped an entry, its state
+    would differ from that of the other masters."""
+
+
+class Machine:
+    """Holds the state and applies log entries to it. Implements `tiflow.raft.api.StateMachine`.
+
+    Attributes:
+        state: Read-only. Do not store a reference to it, because `restore` replaces it.
+        on_archived: Receives each change to the archive of the masters, with its number.
+        on_changed: Receives the uid of each job that a command has changed or removed, perhaps several times.
+        before_commit: Receive the changes of each accepted command before they are written. They must only read.
+        on_restored: Are called when a snapshot has replaced the state.
+    """
+
+    def __init__(self) -> None:
+        self.state = State()
+        self.on_archived: Callable[[int, ArchiveChange], None] = lambda number, change: None
+        self.on_changed: Callable[[int], None] = lambda uid: None
+        self.before_commit: list[Callable[[Draft, AnyCommand], None]] = []
+        self.on_restored: list[Callable[[], None]] = []
+
+    def apply(self, entry: bytes) -> list[Reply]:
+        """Apply one log entry. Return one reply per command; errors are replies, too.
+
+        Raises:
+            UnreadableEntry: The caller must stop the process.
+        """
+        try:
+            decoded = decode_entry(entry)
+        except MsgspecError as error:
+            raise UnreadableEntry(f"this log needs a newer tiflow: {error}") from error
+        state = self.state
+        state.now_ms = max(state.now_ms, decoded.at_ms)
+        state.wall_ms = decoded.wall_ms
+        for command in decoded.commands:
+            if isinstance(command, SetFormat):
+                _check_known(command.format)
+        return [_apply_command(self, command) for command in decoded.commands]
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Copy the tables of the state now, and encode them in slices of about 1 ms while the result is iterated."""
+        return encode_state(self.state)
+
+    def restore(self, data: bytes) -> None:
+        """Replace the state by one that `snapshot` encoded.
+
+        Raises:
+            UnreadableEntry: The snapshot is damaged or was written by a newer release. The state is unchanged.
+        """
+        try:
+            state = decode_state(data)
+        except (MsgspecError, ValueError, TypeError) as error:
+            raise UnreadableEntry(f"this snapshot is damaged or needs a newer tiflow: {error}") from error
+        _check_known(state.format)
+        self.state = state
+        for restored in self.on_restored:
+            restored()
+
+    def digest(self) -> str:
+        """Return a hash of the whole state, equal on all masters at the same revision. O(n), for tests and tools."""
+        hash = sha256()
+        for frame in self.snapshot():
+            hash.update(frame)
+        return hash.hexdigest()
+
+
+def _check_known(format: int) -> None:
+    if format > FORMAT:
+        raise UnreadableEntry(f"the cluster uses format {format}, this tiflow supports up to {FORMAT}; upgrade it")
+
+
+def _set_format(draft: Draft, command: SetFormat) -> None:
+    draft.format = max(draft.format, command.format)
+
+
+def _set_limits(draft: Draft, command: SetLimits) -> None:
+    draft.limits = command.limits
+
+
+def _mark_state(draft: Draft, _command: MarkState) -> None:
+    mark = Mark(draft.state.revision, draft.state.digest)
+    draft.marks = (*draft.marks, mark)[-MARKS_MAX:]
+    if draft.histories and not (newest := draft.histories[-1]).id:
+        draft.histories = (*draft.histories[:-1], replace(newest, id=f"{draft.state.wall_ms:x}"))
+
+
+def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
+    state = machine.state
+    state.revision += 1
+    draft = Draft(state)
+    try:
+        value = HANDLERS[type(command)](draft, command)
+        settle(draft)
+        add_events(draft, command)
+        add_archive_changes(draft)
+    except Rejected as error:
+        state.digest = next_digest(state, None)
+        return Reply(state.revision, error=error)
+    except (MemoryError, RecursionError):
+        raise  # may happen on one replica only
+    except Exception as bug:  # noqa: BLE001  happens on every replica, because a handler uses only its arguments
+        state.digest = next_digest(state, None)
+        return Reply(state.revision, error=Internal(f"{type(command).__name__}: {type(bug).__name__}: {bug}"))
+    if state.format < FORMAT:
+        for record in draft.records():
+            clear_newer_fields(record, state.format)
+    for number, change in enumerate(draft.archived, state.archived + 1):
+        machine.on_archived(number, change)
+    for observer in machine.before_commit:
+        observer(draft, command)
+    state.commit(draft)
+    state.digest = next_digest(state, draft)
+    for uid in draft.changed_jobs():
+        machine.on_changed(uid)
+    return Reply(state.revision, value)
+
+
+HANDLERS: dict[type, Handler] = {
+    SubmitJob: submit_job,
+    CancelJob: cancel_job,
+    DeleteJob: delete_job,
+    RegisterExecutor: register_executor,
+    ExpireExecutor: expire_executor,
+    PlaceTasks: place_tasks,
+    TaskEvents: task_events,
+    BlockTasks: block_tasks,
+    RerunLost: rerun_lost,
+    PauseJob: pause_job,
+    ResumeJob: resume_job,
+    ExpireJob: expire_job,
+    SetProject: set_project,
+    DeleteProject: delete_project,
+    PutSchedule: put_schedule,
+    DeleteSchedule: delete_schedule,
+    FireSchedule: fire_schedule,
+    PauseSchedule: pause_schedule,
+    TriggerSchedule: trigger_schedule,
+    DrainExecutor: drain_executor,
+    UndrainExecutor: undrain_executor,
+    SetFormat: _set_format,
+    SetHold: set_hold,
+    AddToken: add_token,
+    RevokeToken: revoke_token,
+    UseToken: use_token,
+    RevokeCertificates: revoke_certificates,
+    RequireAuth: require_auth,
+    OpenJoining: open_joining,
+    CloseJoining: close_joining,
+    AdmitExecutor: admit_executor,
+    PutSecret: put_secret,
+    DeleteSecret: delete_secret,
+    SetLimits: _set_limits,
+    MarkState: _mark_state,
+    AddGroup: add_group,
+    CloseGroups: close_groups,
+    CancelTasks: cancel_tasks,
+    PruneJobs: prune_jobs,
+    RestoreJob: restore_job,
+    SetStorage: set_storage,
+    WriteCheckpoints: write_checkpoints,
+    ImportJobs: import_jobs,
+    DeleteArchived: delete_archived,
+    UnarchiveJob: unarchive_job,
+    StartWorkers: start_workers,
+    StopWorkers: stop_workers,
+    AskOnce: ask_once,
+    RetryTasks: retry_tasks,
+    UpdateJob: update_job,
+    RewindSchedule: rewind_schedule,
+    NoteBuild: note_build,
+    RecordSteps: record_steps,
+    SuspendJob: suspend_job,
+    SendSignal: send_signal,
+    EndTimers: end_timers,
+}

@@ -1,0 +1,201 @@
+"""Open jobs, which accept new groups while they run, until they are sealed. The pool of a client is an open job."""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
+from tiflow.sched.apply.jobs import check_specs, close_job
+from tiflow.sched.apply.projects import check_tasks_quota
+from tiflow.sched.apply.tasks import runs
+from tiflow.sched.state.commands import AddGroup, CancelTasks, CloseGroups
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import CHUNK_TASKS, JOB_TERMINAL, Group, Job, job_state
+from tiflow.sched.state.tables import GroupKey
+from tiflow.spec.model import GroupSpec
+
+
+def add_group(draft: Draft, command: AddGroup) -> Job:
+    """Add a group to an open job, and return the job. Groups in `drop` that have not ended are kept."""
+    state = draft.state
+    job = state.job_of(command.uid)
+    if job is None:
+        raise NotFound(f"job with uid {command.uid} not found")
+    _check_client_decides(job)
+    if command.number <= job.added:
+        return job
+    if not job.takes_groups:
+        status = job_state(job, state.groups_of(job))
+        raise FailedPrecondition(
+            f"job {job.id} takes no more groups: it is {status}" + f" ({job.failure})" * bool(job.failure)
+        )
+    if command.number != job.added + 1:
+        raise FailedPrecondition(
+            f"number = {command.number}: must be {job.added + 1}, the next group of job {job.id}"
+        )
+    job = drop_groups(draft, job, command.drop)
+    if (job.uid, command.group.name) in state.groups:
+        raise FailedPrecondition(f"group {command.group.name} of job {job.id} already exists; use another name")
+    return insert_group(draft, job, command.group, command.spec_bytes)
+
+
+def insert_group(draft: Draft, job: Job, spec: GroupSpec, spec_bytes: int) -> Job:
+    """Add a group with an unused name to an open job. Return the job.
+
+    Raises:
+        ResourceExhausted: A limit of the job or the cluster, or a quota of the project, would be exceeded.
+    """
+    state, limits = draft.state, draft.state.limits
+    check_tasks_quota(state, job.spec.project, spec.count, "the group")
+    existing = [group for group in state.groups_of(job) if (job.uid, group.name) not in draft.dropped]
+    if len(existing) >= limits.pool_groups_max:
+        raise ResourceExhausted(
+            f"job {job.id} can have at most {limits.pool_groups_max} groups; fetch results and drop ended groups"
+        )
+    if sum(group.count for group in existing) + spec.count > limits.pool_tasks_max:
+        raise ResourceExhausted(f"job {job.id} can have at most {limits.pool_tasks_max} tasks at the same time")
+    if job.added_bytes + spec_bytes > limits.pool_bytes_max:
+        raise ResourceExhausted(
+            f"the groups of job {job.id} can have at most {limits.pool_bytes_max} bytes at the same time"
+        )
+    dropped_bytes = state.jobs[job.id].added_bytes - job.added_bytes
+    check_specs(state, f"group {spec.name} of job {job.id}", spec_bytes - dropped_bytes)
+    position = len(job.spec.groups) + job.added
+    draft.groups[job.uid, spec.name] = Group(
+        job.uid, spec.name, position, spec.count, spec=spec, spec_bytes=spec_bytes
+    )
+    job = replace(job, added=job.added + 1, added_bytes=job.added_bytes + spec_bytes)
+    draft.jobs[job.id] = job
+    return job
+
+
+def close_groups(draft: Draft, command: CloseGroups) -> bool:
+    """Accept no more groups, or fail the job. Return whether it failed."""
+    job = draft.state.job_of(command.uid)
+    if job is None or job.closed or job_state(job, draft.state.groups_of(job)) in JOB_TERMINAL:
+        return False
+    if command.failure:
+        close_job(draft, replace(job, failure=command.failure))
+        return True
+    _check_client_decides(job)
+    if job.takes_groups:
+        draft.jobs[job.id] = replace(job, sealed=True)
+        draft.touched[job.uid] = None
+    return False
+
+
+def cancel_tasks(draft: Draft, command: CancelTasks) -> tuple[tuple[int, int], ...]:
+    """Cancel tasks. Return the ranges of the waiting ones."""
+    if (job := draft.state.job_of(command.uid)) is not None:
+        _check_client_decides(job)
+    return revoke(draft, (command.uid, command.group), command.start, command.stop, force=command.force)
+
+
+def revoked_ranges(state: State, key: GroupKey, start: int, stop: int) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of the tasks in [start, stop) of a group that have ended as canceled."""
+    group = state.groups.get(key)
+    named = _by_chunk(start, min(stop, group.count if group else 0))
+    found = {chunk: bits & ended.revoked for chunk, bits in named if (ended := state.ended.get((*key, chunk)))}
+    return tuple(_joined(found)) if any(found.values()) else ()
+
+
+def revoke(draft: Draft, key: GroupKey, start: int, stop: int, *, force: bool) -> tuple[tuple[int, int], ...]:
+    """Cancel the waiting tasks in [start, stop) of a group, and with `force` also the running ones. Return the ranges
+    of the waiting ones."""
+    group = draft.group(key)
+    start, stop = max(0, start), min(stop, group.count if group else 0)
+    if group is None or group.closed or start >= stop:
+        return ()
+    if force:
+        _revoke_running(draft, key, start, stop)
+    waiting = _waiting(draft, group, start, stop)
+    if not waiting:
+        return ()
+    for chunk, bits in waiting.items():
+        ended = draft.chunk((*key, chunk))
+        draft.ended[(*key, chunk)] = replace(ended, revoked=ended.revoked | bits)
+    count = sum(bits.bit_count() for bits in waiting.values())
+    draft.groups[key] = replace(group, revoked=group.revoked + count)
+    draft.touched[group.uid] = None
+    ranges = tuple(_joined(waiting))
+    draft.add_steps(group.uid, ranges, ("canceled", group.name, 0, "", "", False))
+    return ranges
+
+
+def _waiting(draft: Draft, group: Group, start: int, stop: int) -> dict[int, int]:
+    """Return bit sets of the waiting tasks in [start, stop) by chunk, in order, and delete their retries. One bit set
+    for a million tasks would be expensive to update for each retry."""
+    key = (group.uid, group.name)
+    found: dict[int, int] = {}
+    if group.fresh:
+        for chunk, bits in _by_chunk(max(start, group.cursor), stop):
+            found[chunk] = bits & ~draft.chunk((*key, chunk)).revoked
+    for retry in draft.state.retries.get(key, {}).values():
+        if retry.stop <= start or stop <= retry.index:
+            continue
+        first, last = max(start, retry.index), min(stop, retry.stop)
+        for chunk, bits in _by_chunk(first, last):
+            found[chunk] = found.get(chunk, 0) | bits
+        draft.retries[(*key, retry.index)] = None
+        for left, right in ((retry.index, first), (last, retry.stop)):
+            if left < right:
+                draft.retries[(*key, left)] = replace(retry, index=left, stop=right)
+    return {chunk: found[chunk] for chunk in sorted(found) if found[chunk]}
+
+
+def _by_chunk(start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """Yield the tasks [start, stop) as bit sets per chunk."""
+    while start < stop:
+        chunk, first = divmod(start, CHUNK_TASKS)
+        count = min(stop - start, CHUNK_TASKS - first)
+        yield chunk, ((1 << count) - 1) << first
+        start += count
+
+
+def _joined(waiting: Mapping[int, int]) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of tasks in bit sets per chunk, in order."""
+    pending = (0, 0)
+    for chunk, bits in waiting.items():
+        for start, stop in runs(bits, chunk * CHUNK_TASKS):
+            if start == pending[1]:
+                pending = (pending[0], stop)
+            else:
+                if pending[1]:
+                    yield pending
+                pending = (start, stop)
+    yield pending
+
+
+def _revoke_running(draft: Draft, key: GroupKey, start: int, stop: int) -> None:
+    for placement in draft.state.placements_of(key[0]):
+        first, last = max(start, placement.start), min(stop, placement.stop)
+        if placement.group == key[1] and first < last:
+            named = ((1 << (last - first)) - 1) << (first - placement.start)
+            bits = named & placement.left & ~placement.revoked
+            if bits:
+                draft.placements[placement.id] = replace(placement, revoked=placement.revoked | bits)
+
+
+def drop_groups(draft: Draft, job: Job, names: tuple[str, ...]) -> Job:
+    """Delete those of the named groups that were added and have ended. Return the job, which is not drafted."""
+    for name in names:
+        group = draft.group((job.uid, name))
+        if group is None or group.spec is None or group.running or group.waiting:
+            continue
+        draft.dropped.append((job.uid, name))
+        job = replace(
+            job,
+            dropped=job.dropped + group.count,
+            dropped_failed=job.dropped_failed + group.failed,
+            dropped_canceled=job.dropped_canceled + group.canceled,
+            added_bytes=job.added_bytes - group.spec_bytes,
+        )
+    return job
+
+
+def _check_client_decides(job: Job) -> None:
+    if job.spec.framework:
+        raise FailedPrecondition(f"job {job.id}: only its job master can start and stop its workers")
+    if job.spec.durable:
+        raise FailedPrecondition(f"job {job.id}: only its function can start and stop its steps")

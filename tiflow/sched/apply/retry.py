@@ -1,0 +1,179 @@
+"""The handler that runs an ended job again, except for the tasks that have succeeded.
+
+An ended framework job continues: its job master and its workers start new attempts, which load the checkpoints of the
+earlier ones. Workers that have succeeded, or that the job master had stopped, do not run again.
+"""
+
+from bisect import bisect_right
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from tiflow.sched.apply.jobs import find_job, with_deadlines
+from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.step_retry import retry_durable
+from tiflow.sched.apply.tasks import failed_bits, runs
+from tiflow.sched.state.commands import RetryTasks
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    JOB_TERMINAL,
+    Ended,
+    Group,
+    Job,
+    Retry,
+    group_spec,
+    job_state,
+)
+from tiflow.spec.model import MASTER_GROUP
+
+
+def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
+    """Run the selected tasks of an ended job again. Return the job."""
+    state = draft.state
+    job = find_job(state, command.job_id, command.uid)
+    if job.retry_token == command.token:
+        return job
+    if job.spec.durable:
+        return retry_durable(draft, job, command)
+    groups = state.groups_of(job)
+    if job.spec.framework and not job.closed:
+        _check_selection(job, groups, command)
+        return _start_waiting(draft, job, groups, command)
+    _check_ended(job, groups, command, state.limits.retried_failures_max)
+    check_quotas(state, job.spec)
+    job = replace(job, cancel_requested=False, failure="", ended_at_ms=0, retries=0, follow_up=None)
+    job = with_deadlines(job, state.now_ms)
+    again = 0
+    is_partial = command.tasks or any(one.failed and command.group not in ("", one.name) for one in groups)
+    draft.retried = 0 if is_partial else job.uid
+    for group in groups:
+        waits = group.held or group.was_skipped  # its dependencies are checked again, even if other tasks are named
+        named = command.group in ("", group.name)
+        ranges = ((0, group.count),) if waits or (named and not command.tasks) else command.tasks if named else ()
+        changed = _run_again(draft, group, ranges, without_stopped=job.spec.framework)
+        again += 0 if waits else changed.waiting
+        if changed.waiting or waits:
+            changed = replace(changed, held=bool(group_spec(job, group).after))
+        draft.groups[job.uid, group.name] = changed
+        if changed.failed != group.failed and not draft.retried:
+            job = _drop_failed_rows(draft, job, group)
+    if not again:
+        raise FailedPrecondition(f"job {job.id}: no task to retry, because all selected tasks have succeeded")
+    failed = sum(draft.groups[job.uid, group.name].failed for group in groups)
+    draft.jobs[job.id] = replace(job, retry_token=command.token, failed_before=failed)
+    draft.touched[job.uid] = None
+    return draft.jobs[job.id]
+
+
+def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: RetryTasks) -> Job:
+    """Let the selected members of a running job that wait after a failure start now, as after their first failure."""
+    ranges = _merged(command.tasks)
+    for group in groups:
+        if command.group not in ("", group.name):
+            continue
+        for retry in tuple(draft.state.retries.get((job.uid, group.name), {}).values()):
+            whole = (1 << (retry.stop - retry.index)) - 1
+            chosen = whole & (_bits(ranges, retry.index) if command.tasks else whole)
+            due_at_ms = min(retry.due_at_ms, draft.state.now_ms)
+            for bits, changed in (
+                (whole & ~chosen, retry),
+                (chosen, replace(retry, due_at_ms=due_at_ms, failures=0)),
+            ):
+                for start, stop in runs(bits, retry.index):
+                    draft.retries[job.uid, group.name, start] = replace(changed, index=start, stop=stop)
+    draft.jobs[job.id] = replace(job, retry_token=command.token)
+    return draft.jobs[job.id]
+
+
+def _check_selection(job: Job, groups: Sequence[Group], command: RetryTasks) -> None:
+    """Raise InvalidArgument if the job has no such tasks."""
+    found = [group for group in groups if command.group in ("", group.name)]
+    names = ", ".join(group.name for group in groups[:20])
+    if not found:
+        raise InvalidArgument(f"group {command.group[:140]} of job {job.id} not found; its groups are {names}")
+    if command.tasks and len(found) > 1:
+        raise InvalidArgument(f"group: is missing; name the group of the tasks: {names}")
+    for start, stop in command.tasks:
+        if not 0 <= start < stop <= found[0].count:
+            shown = f"task = {start}" if stop == start + 1 else f"tasks = {start} to {stop - 1}"
+            raise InvalidArgument(f"{shown}: must be between 0 and {found[0].count - 1} in group {found[0].name}")
+
+
+def _check_ended(job: Job, groups: Sequence[Group], command: RetryTasks, failed_max: int) -> None:
+    """Raise an error that names the remedy if the job has not ended or cannot run again."""
+    if job.spec.is_pool:
+        raise FailedPrecondition(
+            f"job {job.id} cannot be retried, because the client that controls its tasks is gone; submit it again"
+        )
+    if (status := job_state(job, groups)) not in JOB_TERMINAL:
+        raise FailedPrecondition(f"job {job.id} is {status}; retry it when it has ended")
+    _check_selection(job, groups, command)
+    if job.spec.framework and any(group.name == MASTER_GROUP and group.succeeded for group in groups):
+        raise FailedPrecondition(f"job {job.id}: its job master has finished; submit it again")
+    if job.spec.framework and command.group:
+        raise FailedPrecondition(f"job {job.id} has ended, so it can only continue as a whole; name no member")
+    if (failed := sum(group.failed for group in groups)) > failed_max:
+        raise ResourceExhausted(
+            f"job {job.id}: {failed} tasks have failed, and at most {failed_max} can be retried; submit the job again"
+        )
+
+
+def _run_again(draft: Draft, group: Group, ranges: Sequence[tuple[int, int]], *, without_stopped: bool) -> Group:
+    """Make the tasks in `ranges` that have not succeeded wait again; other canceled tasks remain canceled. All get
+    the same attempt number, which is higher than any in the group so far, and so fences the older attempts.
+    `without_stopped`: tasks that were canceled before the job ended remain canceled, too."""
+    key, now_ms = (group.uid, group.name), draft.state.now_ms
+    failed = canceled = 0
+    ranges = _merged(ranges)
+    for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+        first = chunk * CHUNK_TASKS
+        ended = draft.chunk((*key, chunk))
+        rest = _bits(((0, group.count),), first) & ~ended.succeeded
+        again = rest & _bits(ranges, first) & ~(ended.revoked if without_stopped else 0)
+        left = Ended(ended.succeeded, ended.failed & ~again, rest & ~again & ~ended.failed)
+        if left != ended:
+            draft.ended[(*key, chunk)] = left
+        failed, canceled = failed + left.failed.bit_count(), canceled + left.revoked.bit_count()
+        for start, stop in runs(again & _bits(((0, group.cursor),), first), first):
+            draft.retries[(*key, start)] = Retry(start, group.attempts + 1, now_ms, stop=stop)
+    return replace(group, closed=False, held=False, was_skipped=False, failed=failed, revoked=canceled)
+
+
+def _merged(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the same tasks as sorted ranges that do not overlap, so that each chunk only reads its own ranges."""
+    merged: list[tuple[int, int]] = []
+    for start, stop in sorted(ranges):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(merged[-1][1], stop))
+        else:
+            merged.append((start, stop))
+    return merged
+
+
+def _bits(ranges: Sequence[tuple[int, int]], first: int) -> int:
+    """Return which tasks of the chunk that starts with task `first` are in the merged ranges, as a bit set."""
+    bits = 0
+    begin = max(bisect_right(ranges, (first,)) - 1, 0)
+    for start, stop in ranges[begin : bisect_right(ranges, (first + CHUNK_TASKS,))]:
+        low, high = max(start - first, 0), min(stop - first, CHUNK_TASKS)
+        if low < high:
+            bits |= (1 << high) - (1 << low)
+    return bits
+
+
+def _drop_failed_rows(draft: Draft, job: Job, group: Group) -> Job:
+    """Remove failed tasks that run again from the result rows, so that readers see only the newest outcome of a task.
+    Return the job, which is not drafted."""
+    key, state = (job.uid, group.name), draft.state
+    for number, row in state.results.of_group(*key, failed_only=True):
+        left, tasks = failed_bits(draft.chunk, key, row.start, row.stop), row.stop - row.start
+        if left.bit_count() == tasks:
+            continue
+        draft.results[job.uid, number] = None
+        for start, stop in runs(left, row.start):
+            cpu_us = row.cpu_us * (stop - start) // tasks
+            draft.results[job.uid, job.result_rows] = replace(row, start=start, stop=stop, cpu_us=cpu_us)
+            job = replace(job, result_rows=job.result_rows + 1)
+    return job

@@ -1,0 +1,246 @@
+"""Handlers for schedules, which start a job periodically, exactly once for each time.
+
+The leader computes the times (`tiflow.spec.cron`) and sends them in its commands. The handlers compare them with the
+time that the schedule waits for, so each time is handled once, even if the leader changes or repeats a command.
+"""
+
+from msgspec.structs import replace
+
+from tiflow.errors import AlreadyExists, NotFound, Rejected, ResourceExhausted
+from tiflow.sched.apply.follow_ups import follow_schedule
+from tiflow.sched.apply.jobs import Submitted, cancel, check_specs, start_job, submit_once
+from tiflow.sched.state.commands import (
+    DeleteSchedule,
+    FireSchedule,
+    PauseSchedule,
+    PutSchedule,
+    RewindSchedule,
+    TriggerSchedule,
+)
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import ArchivedJob, Job, Pruned, Schedule
+from tiflow.spec.model import JobSpec, Millis
+
+PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
+WARNINGS_SINCE = 5  #: the format from which runs without items get a warning
+
+
+def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
+    """Create a schedule. Return it, or the one that was created before with the same token."""
+    state = draft.state
+    known = state.schedules.get(command.name)
+    if known is not None and known.token == command.token:
+        return known
+    if known is not None and not command.replaces:
+        raise AlreadyExists(f"schedule {command.name} already exists; use another name, or --replace (replace=True)")
+    if known is None and len(state.schedules) >= state.limits.schedules_max:
+        raise ResourceExhausted(f"at most {state.limits.schedules_max} schedules can exist; delete some")
+    check_specs(state, f"schedule {command.name}", command.spec_bytes)
+    schedule = Schedule(
+        command.name,
+        state.revision,
+        command.spec,
+        command.cron,
+        command.timezone,
+        command.token,
+        command.overlap,
+        command.missed,
+        command.keep,
+        command.next_at_ms,
+        created_at_ms=state.wall_ms,
+        paused=command.paused,
+        runs=command.runs,
+        mod_revision=state.revision,
+        spec_bytes=command.spec_bytes,
+        handled_ms=((0, 0),),
+    )
+    if known is not None:
+        # the last period ends with the next time of the old cron line, which may be much later than that of the new
+        handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
+        names = ("created_at_ms", "last_at_ms", "note", "runs", "archived_runs", "follow_up")
+        kept = {name: getattr(known, name) for name in names}
+        is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
+        times = (
+            {"next_at_ms": known.next_at_ms, "handled_ms": known.handled_ms}
+            if is_same
+            else {"handled_ms": handled_ms}
+        )
+        schedule = replace(schedule, **kept, **times)
+    draft.schedules[command.name] = schedule
+    return schedule
+
+
+def delete_schedule(draft: Draft, command: DeleteSchedule) -> None:
+    draft.schedules[_find(draft.state, command.name).name] = None
+
+
+def pause_schedule(draft: Draft, command: PauseSchedule) -> Schedule:
+    """Pause or resume a schedule, and return it."""
+    schedule = _find(draft.state, command.name)
+    if schedule.paused is not command.paused:
+        schedule = replace(schedule, paused=command.paused, next_at_ms=first_unhandled(schedule, command.next_at_ms))
+        draft.schedules[schedule.name] = schedule
+    return schedule
+
+
+def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
+    """Start a run of a schedule now. Return its job."""
+    state, schedule = draft.state, _find(draft.state, command.name)
+    spec = spec_of_run(schedule, command)
+    known = state.jobs.get(command.job_id)
+    if known is None and len(active_runs(state, schedule)) >= state.limits.schedule_runs_max:
+        raise ResourceExhausted(
+            f"schedule {schedule.name} can have at most {state.limits.schedule_runs_max} active runs; cancel some"
+        )
+    job = submit_once(draft, spec, command)
+    if isinstance(job, Job) and job.uid == state.revision:
+        draft.schedules[schedule.name] = _with_run(draft, schedule, job)
+    return job
+
+
+def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
+    """Start the run of a schedule that is due. Return its job; None: no run was started for this time."""
+    state, schedule = draft.state, draft.state.schedules.get(command.name)
+    if schedule is None or schedule.uid != command.uid or schedule.paused or not schedule.next_at_ms:
+        return None
+    if command.due_at_ms != schedule.next_at_ms or not schedule.next_at_ms <= command.at_ms <= state.wall_ms:
+        return None
+    if 0 < command.next_at_ms <= command.at_ms:
+        return None
+    job, note = _run(draft, schedule, command)
+    schedule = replace(
+        schedule,
+        last_at_ms=command.at_ms,
+        next_at_ms=first_unhandled(schedule, command.next_at_ms),
+        note=note,
+        handled_ms=_handled_after(schedule, command),
+    )
+    if is_blocked(schedule) or not command.job_id:
+        schedule = follow_schedule(draft, schedule)
+    draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
+    return job
+
+
+def rewind_schedule(draft: Draft, command: RewindSchedule) -> bool:
+    """Continue a schedule at an earlier time. Return whether it has changed."""
+    schedule = draft.state.schedules.get(command.name)
+    if schedule is None or schedule.next_at_ms != command.due_at_ms:
+        return False
+    draft.schedules[schedule.name] = replace(schedule, next_at_ms=first_unhandled(schedule, command.next_at_ms))
+    return True
+
+
+def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
+    """Return the first time of the schedule from `at_ms` on that has not had its run; 0 for 0."""
+    for start_ms, stop_ms in schedule.handled_ms if at_ms else ():
+        if start_ms <= at_ms < stop_ms:
+            at_ms = stop_ms
+    return at_ms
+
+
+def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
+    new = [(command.at_ms, command.next_at_ms or command.at_ms + 1)] if command.job_id else []
+    periods: list[tuple[Millis, Millis]] = []
+    for start_ms, stop_ms in sorted([*(schedule.handled_ms or [(0, command.due_at_ms)]), *new]):
+        if periods and start_ms <= periods[-1][1]:
+            periods[-1] = (periods[-1][0], max(periods[-1][1], stop_ms))
+        else:
+            periods.append((start_ms, stop_ms))
+    if len(periods) > PERIODS_MAX:  # the oldest gap can no longer run
+        periods[:2] = [(periods[0][0], periods[1][1])]
+    return tuple(periods)
+
+
+def runs_of(state: State, schedule: Schedule) -> list[Job | ArchivedJob]:
+    """Return the runs that a schedule keeps, oldest first."""
+    archived = {run.uid: run for run in schedule.archived_runs}
+    return [run for uid in schedule.runs if (run := state.job_of(uid) or archived.get(uid)) is not None]
+
+
+def set_archived_run(draft: Draft, uid: int, run: ArchivedJob | None) -> None:
+    """Record that a job was archived or (None) deleted, if it is a run of a schedule."""
+    if name := draft.state.schedule_of.get(uid):
+        schedule = draft.schedules.get(name) or draft.state.schedules[name]
+        runs = tuple(one for one in schedule.archived_runs if one.uid != uid) + ((run,) if run else ())
+        if runs != schedule.archived_runs:
+            draft.schedules[name] = replace(schedule, archived_runs=runs)
+
+
+def active_runs(state: State, schedule: Schedule) -> list[Job]:
+    """Return the runs that have not ended, oldest first."""
+    runs = (state.job_of(uid) for uid in schedule.runs)
+    return [run for run in runs if run is not None and not run.ended_at_ms]
+
+
+def is_blocked(schedule: Schedule) -> bool:
+    """Whether the last run was not started, for a reason that its `overlap` and `missed` do not ask for."""
+    note = schedule.note
+    return not schedule.paused and (note.startswith(("failed:", "rejected:")) or note.endswith("runs have not ended"))
+
+
+def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job | None, str]:
+    live = active_runs(draft.state, schedule)
+    if not command.job_id:
+        return None, "missed: there was no leader at that time"
+    if first_unhandled(schedule, command.at_ms) != command.at_ms:
+        return None, "skipped: it ran early, while a clock was ahead"
+    if live and schedule.overlap == "skip":
+        return None, f"skipped: {live[-1].id} has not ended"
+    if len(live) >= draft.state.limits.schedule_runs_max:
+        return None, f"skipped: {len(live)} runs have not ended"
+    if command.failure:
+        return None, f"failed: {command.failure}"
+    try:
+        spec, token = spec_of_run(schedule, command), f"{schedule.uid}/{command.at_ms}"
+        job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms)
+    except Rejected as refusal:
+        return None, f"rejected: {refusal}"
+    if isinstance(job, Pruned):  # a client has submitted a job with the same token
+        return None, f"rejected: job {job.id} has the same token"
+    if schedule.overlap == "replace":
+        for run in live:
+            cancel(draft, run)
+    warning = empty_groups(draft.state, command)
+    return job, f"started {job.id} ({warning})" if warning else f"started {job.id}"
+
+
+def empty_groups(state: State, command: FireSchedule | TriggerSchedule) -> str:
+    """Return a warning about the groups of a run for which no item was found; "": there are none."""
+    warnings = (
+        f"group {group.name} has no tasks: "
+        + (f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty")
+        for group in state.schedules[command.name].spec.groups
+        if group.name in command.items and not command.items[group.name][0]
+    )
+    return "; ".join(warnings)[: state.limits.error_chars_max] if state.format >= WARNINGS_SINCE else ""
+
+
+def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> JobSpec:
+    """Return the spec of a run, with the items that the command contains."""
+    groups = list(schedule.spec.groups)
+    for at, group in enumerate(groups):
+        if group.items_from and group.name in command.items:
+            count, items = command.items[group.name]
+            groups[at] = replace(group, count=count, items=items, items_glob="", items_file="")
+    return replace(schedule.spec, id=command.job_id, groups=tuple(groups))
+
+
+def _with_run(draft: Draft, schedule: Schedule, job: Job) -> Schedule:
+    """Return the schedule with the new run, and delete its oldest ended runs. If there is no room for more notes of
+    deletions, because the metadata database has not stored the last ones, a later run deletes them."""
+    state = draft.state
+    runs = runs_of(state, schedule)
+    ended = [run for run in runs if run.ended_at_ms]
+    gone = ended[: max(0, len(ended) - schedule.keep)][: max(0, state.limits.deleted_max - len(state.deleted))]
+    draft.deleted_jobs += [run for run in gone if isinstance(run, Job)]
+    draft.deleted_archived += tuple(run for run in gone if isinstance(run, ArchivedJob))
+    kept = [run.uid for run in runs if run not in gone]
+    return replace(schedule, runs=(*kept, job.uid))
+
+
+def _find(state: State, name: str) -> Schedule:
+    schedule = state.schedules.get(name)
+    if schedule is None:
+        raise NotFound(f"schedule {name[:140]} not found; `tiflow schedule list` lists the schedules")
+    return schedule

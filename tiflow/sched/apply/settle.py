@@ -1,0 +1,67 @@
+"""The consequences of a command for the jobs in `Draft.touched`: groups are released or skipped, and jobs end."""
+
+from msgspec.structs import replace
+
+from tiflow.sched.apply.dependencies import decide
+from tiflow.sched.apply.follow_ups import follow_job
+from tiflow.sched.apply.jobs import close_job
+from tiflow.sched.apply.members import end_with_master
+from tiflow.sched.apply.steps import end_in_parent, take_results
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Job
+
+
+def settle(draft: Draft) -> None:
+    """Close each job whose job master has ended or that has too many failed tasks, decide on held groups, and end
+    each job whose last task has ended."""
+    if draft.results and draft.state.steps.jobs:
+        take_results(draft)
+    done = 0
+    while done < len(draft.touched):  # a follow-up with an empty group is added to them
+        for uid in list(draft.touched)[done:]:
+            _settle_job(draft, uid)
+            done += 1
+
+
+def _settle_job(draft: Draft, uid: int) -> None:
+    job = draft.job(uid)
+    assert job is not None
+    if (uid in draft.state.framework or job.spec.durable) and not job.closed:
+        job = end_with_master(draft, job)
+    failed = _failed(draft, job) if job.spec.max_failures else 0
+    if failed and failed >= job.spec.max_failures and not job.closed:
+        job = replace(job, failure=f"{failed} tasks failed (max-failures = {job.spec.max_failures})")
+        close_job(draft, job)
+    if not job.closed:
+        _update_held_groups(draft, job)
+    if job.takes_groups and not job.paused:
+        return  # it cannot have ended, and a pool may have a thousand groups to check
+    groups = draft.groups_of(job)
+    if job.paused and not any(group.running for group in groups):
+        draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because Pausing has become Paused
+    if not job.takes_groups and not any(group.running or group.waiting for group in groups):
+        job = draft.jobs[job.id] = replace(
+            draft.jobs.get(job.id, job),
+            ended_at_ms=draft.state.wall_ms,
+            paused=False,
+            deadline_at_ms=0,
+            queue_deadline_at_ms=0,
+        )
+        if job.parent:
+            end_in_parent(draft, job)
+        if job.spec.on_failure or job.spec.on_success:
+            draft.jobs[job.id] = follow_job(draft, job)
+
+
+def _failed(draft: Draft, job: Job) -> int:
+    return job.dropped_failed + sum(group.failed for group in draft.groups_of(job)) - job.failed_before
+
+
+def _update_held_groups(draft: Draft, job: Job) -> None:
+    """Release or skip held groups if a group has just ended: it would be expensive to check all groups after each
+    command. Groups that were added to an open job have no dependencies."""
+    if not any(spec.after for spec in job.spec.groups):
+        return
+    if any(group.ended for (uid, _), group in draft.groups.items() if uid == job.uid):
+        for group in decide(job, draft.groups_of(job)):
+            draft.groups[job.uid, group.name] = group

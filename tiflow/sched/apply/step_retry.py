@@ -1,0 +1,94 @@
+"""Continues a durable job that has failed or was canceled, together with its children.
+
+Outcomes stay, except for failures and timeouts on which no later step depends: the function has named the others in
+its step END. These steps and the calls that were interrupted are deleted, so that the replay begins them again.
+"""
+
+import math
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.apply.jobs import with_deadlines
+from tiflow.sched.apply.pools import drop_groups
+from tiflow.sched.apply.projects import check_quotas
+from tiflow.sched.apply.steps import end_of
+from tiflow.sched.state.commands import RetryTasks
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Ended, Job, Retry
+from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.steps import SLEEP, TIMEOUT, Step
+
+
+def retry_durable(draft: Draft, job: Job, command: RetryTasks) -> Job:
+    """Continue a job. Return it."""
+    state = draft.state
+    if command.group or command.tasks:
+        raise FailedPrecondition(f"job {job.id} can only continue as a whole; name no group and no tasks")
+    if job.parent:
+        parent = state.job_of(job.parent[0])
+        raise FailedPrecondition(
+            f"job {job.id} is a step of {f'job {parent.id}' if parent else 'another'}; retry that"
+        )
+    if job.done:
+        raise FailedPrecondition(f"job {job.id} has finished; submit it again")
+    check_quotas(state, job.spec)
+    jobs = [job]
+    for one in jobs:  # it grows
+        if not one.ended_at_ms:
+            raise FailedPrecondition(f"job {one.id} has not ended; retry job {job.id} when it has")
+        jobs += _continue(draft, one, command.token)
+    return draft.jobs[job.id]
+
+
+def repeated_steps(state: State, uid: int) -> Iterator[Step]:
+    """Yield the steps of a job that a retry repeats."""
+    steps, last = state.steps.of(uid), end_of(state, uid)
+    has_raised = last and last.outcome and last.outcome.error
+    kept = set(last.spec.needs) if last and has_raised and not last.spec.is_full else steps.steps
+    timeouts = {number for number, one in steps.steps.items() if (one.spec.kind, one.spec.name) == (SLEEP, TIMEOUT)}
+    others = (number for number, step in steps.steps.items() if number not in timeouts and step is not last)
+    newest = max(others, default=0) if has_raised or last is None else math.inf
+    for number, step in steps.steps.items():
+        was_interrupted = step.outcome is None and (step.group or step.child_uid)
+        # otherwise its time would be over before a repeated step ends
+        begins_again = number in timeouts and (number > newest or number not in kept)
+        if (
+            was_interrupted
+            or begins_again
+            or (step.outcome and step.outcome.error and (number not in kept or step is last))
+        ):
+            yield step
+
+
+def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
+    """Return the children that must continue, too."""
+    state, uid, children = draft.state, job.uid, []
+    groups = state.groups_of(job)
+    attempt = max(job.removed_attempt, *(group.attempts for group in groups))
+    for step in repeated_steps(state, uid):
+        attempt = max(attempt, step.attempt)
+        if not step.child_uid:
+            draft.job_steps[uid, step.spec.number] = None
+        elif (child := state.job_of(step.child_uid)) is None:
+            raise FailedPrecondition(
+                f"job {step.child_id}, a step of job {job.id}, was deleted; submit the job again"
+            )
+        else:
+            draft.write_step(uid, replace(step, outcome=None, ended_at_ms=0, order=draft.next_order(uid)))
+            children += [child] if child.closed else []
+    for number, _ in state.results.of_group(uid, MASTER_GROUP):
+        draft.results[uid, number] = None
+    draft.ended[uid, MASTER_GROUP, 0] = Ended()
+    master = replace(groups[0], closed=False, held=False, awaits=0, succeeded=0, failed=0, revoked=0)
+    draft.groups[uid, MASTER_GROUP] = master
+    if master.cursor:
+        draft.retries[uid, MASTER_GROUP, 0] = Retry(0, attempt + 1, state.now_ms, stop=1)
+    job = drop_groups(draft, job, tuple(group.name for group in groups[1:]))
+    job = replace(job, cancel_requested=False, failure="", done=False, sealed=False, ended_at_ms=0, follow_up=None)
+    job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
+    job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
+    draft.jobs[job.id] = with_deadlines(job, state.now_ms)
+    return children

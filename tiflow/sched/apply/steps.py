@@ -1,0 +1,257 @@
+"""Durable jobs: their steps begin and end, and wake the tasks that wait for them. Decision 46 has the reasons.
+
+A durable job is an open job whose job master runs the function. While that waits, its group is held, so it has no
+placement. A call that runs elsewhere is a task of a further group, and can be placed when it gets a `Retry` row: when
+the steps that it needs have ended. Only a placed attempt can record anything, and the first outcome of a step stays.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from tiflow.errors import FailedPrecondition, ResourceExhausted
+from tiflow.sched.apply.jobs import close_job, find_job, start_job
+from tiflow.sched.apply.pools import drop_groups, insert_group
+from tiflow.sched.apply.tasks import backoff_ms
+from tiflow.sched.state.commands import EndTimers, RecordSteps, SendSignal, SuspendJob
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import Group, Job, Placement, ResultRow, Retry, Signal
+from tiflow.spec.model import MASTER_GROUP, GroupSpec, decode_results
+from tiflow.spec.steps import ANY, END, SIGNAL, TIMED_OUT, Outcome, Step, StepSpec
+
+
+def record_steps(draft: Draft, command: RecordSteps) -> None:
+    placement = draft.placement(command.placement)
+    if placement is None or not placement.has(command.index):
+        return
+    job = draft.state.jobs[placement.job_id]
+    if not job.closed and (failure := _excess(draft.state, job)):
+        close_job(draft, job := replace(job, failure=failure))
+    if placement.group != MASTER_GROUP:
+        number = draft.state.groups[job.uid, placement.group].steps[command.index]
+        if command.outcome is not None:
+            end_step(draft, job.uid, number, command.outcome, placement.attempt)
+    elif command.begin and not any(draft.step(job.uid, spec.number) for spec in command.begin):
+        _begin(draft, job, placement, command)
+
+
+def _begin(draft: Draft, job: Job, placement: Placement, command: RecordSteps) -> None:
+    uid, first = job.uid, command.begin[0]
+    if command.outcome is not None:  # it has happened, so it is recorded even if the job was canceled meanwhile
+        step = _add(draft, uid, first, placement.attempt)
+        draft.write_step(uid, replace(step, began_at_ms=step.began_at_ms - command.run_ms))
+        end_step(draft, uid, first.number, command.outcome)
+    elif job.closed:
+        return
+    elif command.group is not None:
+        _begin_tasks(draft, job, command, command.group, placement.attempt)
+    elif command.child is not None:
+        spec = replace(command.child, project=job.spec.project)
+        child = start_job(draft, spec, command.spec_bytes, f"{uid}/{draft.state.revision}", draft.state.now_ms)
+        draft.jobs[child.id] = replace(draft.jobs[child.id], parent=(uid, first.number))
+        _add(draft, uid, first, 1, child_uid=child.uid, child_id=child.id)
+    else:
+        _add(draft, uid, first, placement.attempt)
+        signals = draft.state.steps.of(uid).signals.values() if first.kind == SIGNAL else ()
+        if signal := next((one for one in signals if one.name == first.name and not one.is_taken), None):
+            _deliver(draft, uid, first.number, signal)
+        elif first.wait_ms == 0:
+            _time_out(draft, uid, first.number)
+    if placement.failures or placement.lost_on:  # a job that makes progress may survive any number of faults
+        draft.placements[placement.id] = replace(placement, failures=0, lost_on=())
+
+
+def _add(draft: Draft, uid: int, spec: StepSpec, attempt: int, **fields: int | str) -> Step:
+    step = Step(spec, draft.next_order(uid), draft.state.wall_ms, attempt, **fields)  # type: ignore[arg-type]
+    draft.write_step(uid, step)
+    return step
+
+
+def _begin_tasks(draft: Draft, job: Job, command: RecordSteps, spec: GroupSpec, master_attempt: int) -> None:
+    state, key = draft.state, (job.uid, spec.name)
+    if key in state.groups:
+        raise FailedPrecondition(f"group {spec.name} of job {job.id} already exists")
+    insert_group(draft, _without_old_groups(draft, job), spec, command.spec_bytes)
+    attempt = 1 + (master_attempt if command.has_failed else job.removed_attempt)
+    numbers = tuple(one.number for one in command.begin)
+    draft.groups[key] = replace(draft.groups[key], cursor=spec.count, attempts=attempt - 1, steps=numbers)
+    steps = [_add(draft, job.uid, one, attempt, group=spec.name, index=at) for at, one in enumerate(command.begin)]
+    if command.has_failed:
+        if not all((needed := draft.step(job.uid, one)) and needed.outcome for one in steps[0].spec.needs):
+            raise FailedPrecondition(f"step {numbers[0]} of job {job.id} has run before a step that it needs")
+        due_at_ms = state.now_ms + backoff_ms(spec.retry, job.uid, numbers[0], attempt, 1)
+        draft.write_step(job.uid, replace(steps[0], met=len(steps[0].spec.needs)))
+        draft.retries[(*key, 0)] = Retry(0, attempt, due_at_ms, failures=1, stop=1)
+    else:
+        _release(draft, job.uid, steps)
+
+
+def _without_old_groups(draft: Draft, job: Job) -> Job:
+    """Drop the older half of the ended groups if there are many. The steps have their outcomes."""
+    limits, groups = draft.state.limits, draft.state.group_names[job.uid]
+    if len(groups) < limits.step_groups_kept and job.added_bytes < limits.pool_bytes_max // 4:
+        return job
+    ended = [one.name for one in draft.state.groups_of(job) if one.steps and one.ended]
+    return drop_groups(draft, job, tuple(ended[: (len(ended) + 1) // 2]))
+
+
+def _release(draft: Draft, uid: int, steps: Iterable[Step]) -> None:
+    """Let the tasks of these steps be placed, or wait for the next step that they need."""
+    last: Retry | None = None
+    last_group = ""
+    for step in steps:
+        met, needs = step.met, step.spec.needs
+        while met < len(needs) and (needed := draft.step(uid, needs[met])) and needed.outcome:
+            met += 1
+        if met != step.met:
+            draft.write_step(uid, replace(step, met=met))
+        group = draft.group((uid, step.group))
+        if met < len(needs) or group is None or group.closed:
+            continue
+        if last is not None and (last_group, last.stop) == (step.group, step.index):
+            last = replace(last, stop=step.index + 1)
+        else:
+            last, last_group = Retry(step.index, step.attempt, draft.state.now_ms, stop=step.index + 1), step.group
+        draft.retries[uid, step.group, last.index] = last
+        draft.groups[uid, step.group] = group  # `commit` then queues it
+
+
+def end_step(draft: Draft, uid: int, number: int, outcome: Outcome, attempt: int = 0) -> None:
+    """Record the outcome of a step, unless it has one, and wake the tasks that wait for it."""
+    step = draft.step(uid, number)
+    if step is None or step.outcome is not None:
+        return
+    order, at_ms = draft.next_order(uid), draft.state.wall_ms
+    draft.write_step(
+        uid, replace(step, outcome=outcome, order=order, ended_at_ms=at_ms, attempt=attempt or step.attempt)
+    )
+    waiting = (draft.step(uid, one) for one in sorted(draft.needed_by(uid, number)))
+    _release(draft, uid, [one for one in waiting if one and one.needed == number])
+    master = _master(draft, uid)
+    if master.awaits in (ANY, number):
+        draft.groups[uid, MASTER_GROUP] = replace(master, held=False, awaits=0)
+
+
+def _master(draft: Draft, uid: int) -> Group:
+    master = draft.group((uid, MASTER_GROUP))
+    assert master is not None, f"job {uid} has no job master"
+    return master
+
+
+def _excess(state: State, job: Job) -> str:
+    """Return why a job may have no more steps; "": it may."""
+    limits, steps = state.limits, state.steps.of(job.uid)
+    if len(steps.steps) >= limits.job_steps_max:
+        return f"it has {limits.job_steps_max} steps, which is the limit; let other jobs do parts of the work"
+    if steps.size_bytes >= limits.job_step_bytes_max:
+        return f"its steps have {limits.job_step_bytes_max} bytes, which is the limit; return less from them"
+    if state.spec_bytes >= 2 * limits.specs_bytes_max:
+        return "the masters have no room for more steps; delete jobs that have ended, then retry this one"
+    return ""
+
+
+def suspend_job(draft: Draft, command: SuspendJob) -> bool:
+    """Hold the job master, unless its wait is over. Return whether it must exit."""
+    placement = draft.placement(command.placement)
+    if placement is None or placement.group != MASTER_GROUP:
+        return True
+    if has_ended(draft.state, placement.uid, command.awaits, command.after):
+        return False
+    master = _master(draft, placement.uid)
+    draft.groups[placement.uid, MASTER_GROUP] = replace(master, held=True, awaits=command.awaits)
+    return True
+
+
+def has_ended(state: State, uid: int, awaits: int, after: int) -> bool:
+    """Whether the wait of a job master is over. See `StepRequest` for the arguments."""
+    steps = state.steps.of(uid)
+    return steps.order > after if awaits == ANY else awaits not in steps.open
+
+
+def send_signal(draft: Draft, command: SendSignal) -> None:
+    state = draft.state
+    job = find_job(state, command.job_id, command.uid)
+    steps = state.steps.of(job.uid)
+    if command.token in steps.signals:
+        return
+    if not job.spec.durable:
+        raise FailedPrecondition(f"job {job.id} takes no signals, because it is not a function of @tiflow.job")
+    if job.closed:
+        raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended or is being stopped")
+    limits = state.limits
+    if len(steps.signals) >= limits.job_signals_max or steps.size_bytes >= limits.job_step_bytes_max // 2:
+        raise ResourceExhausted(
+            f"job {job.id} can get at most {limits.job_signals_max} signals, and none once its steps and signals "
+            f"have {limits.job_step_bytes_max // 2} bytes; start another job"
+        )
+    if state.spec_bytes >= limits.specs_bytes_max:
+        raise ResourceExhausted("the masters have no room for more signals; delete jobs that have ended")
+    signal = draft.signals[job.uid, command.token] = Signal(command.token, command.name, command.data)
+    for step in steps.open_steps():
+        if (step.spec.kind, step.spec.name) == (SIGNAL, command.name):
+            _deliver(draft, job.uid, step.spec.number, signal)
+            break
+
+
+def _deliver(draft: Draft, uid: int, number: int, signal: Signal) -> None:
+    draft.signals[uid, signal.token] = replace(signal, data=b"", is_taken=True)
+    end_step(draft, uid, number, Outcome(signal.data))
+
+
+def end_timers(draft: Draft, command: EndTimers) -> None:
+    for uid, number in command.steps:
+        step = draft.step(uid, number)
+        if step is not None and step.due_at_ms is not None and step.due_at_ms <= draft.state.wall_ms:
+            _time_out(draft, uid, number)
+
+
+def _time_out(draft: Draft, uid: int, number: int) -> None:
+    step = draft.step(uid, number)
+    end_step(draft, uid, number, Outcome(error=TIMED_OUT if step and step.spec.kind == SIGNAL else ""))
+
+
+# ---- what follows from other commands
+
+
+def take_results(draft: Draft) -> None:
+    """End the steps whose tasks have ended. Results move from their rows to the steps."""
+    for key, row in list(draft.results.items()):
+        group = draft.groups.get((key[0], row.group)) if row else None
+        if row is None or group is None or not group.steps or draft.unarchived:
+            continue
+        for index, outcome in enumerate(_outcomes(row), row.start):
+            if not (group.closed and outcome.error):  # it had no retries, and a retry of the job repeats it
+                end_step(draft, group.uid, group.steps[index], outcome, row.attempt)
+        if row.outcome == "succeeded":
+            del draft.results[key]
+
+
+def _outcomes(row: ResultRow) -> list[Outcome]:
+    """A task records a large outcome itself, before it ends."""
+    if row.outcome != "succeeded":
+        return [Outcome.of_error(row.error or row.outcome)] * (row.stop - row.start)
+    lost = Outcome(error="its task has not recorded its result")
+    return [Outcome(one) if isinstance(one, bytes) and one else lost for one in decode_results(row.results)]
+
+
+def end_in_parent(draft: Draft, job: Job) -> None:
+    """End the step of which an ended job is the child."""
+    uid, number = job.parent or (0, 0)
+    parent, step = draft.job(uid), draft.step(uid, number)
+    if parent is None or step is None or step.child_uid != job.uid:
+        return
+    last = end_of(draft.state, job.uid)
+    if last is not None and last.outcome is not None and not (job.cancel_requested and last.outcome.error):
+        end_step(draft, uid, number, last.outcome)
+    elif not parent.closed:  # else a retry of the parent continues it
+        error = f"job {job.id} has failed: {job.failure}" if job.failure else f"job {job.id} was canceled"
+        end_step(draft, uid, number, Outcome.of_error(error))
+
+
+def end_of(state: State, uid: int) -> Step | None:
+    """Return the step END of a job. Only timers end after it."""
+    for step in reversed(state.steps.of(uid).steps.values()):
+        if step.spec.kind == END:
+            return step
+    return None

@@ -1,0 +1,45 @@
+"""Recognizes a repeated submission after its job has left the state, in bounded memory.
+
+A token names a client and has a sequence number. Each client submits one job at a time, so only its newest submission
+can be repeated, and only that is stored. A token of any other form counts as a client with a single submission.
+
+Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), section 6.3.
+"""
+
+import re
+
+from tiflow.errors import FailedPrecondition
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Submission
+from tiflow.spec.model import Millis
+
+_NUMBERED = re.compile(r"([0-9a-f]{32})#([0-9]{1,15})")  #: see `ids.submission_token`
+
+
+def parse_token(token: str) -> tuple[str, int]:
+    """Return the client and the sequence number."""
+    found = _NUMBERED.fullmatch(token)
+    return (found[1], int(found[2])) if found else (token, 0)
+
+
+def repeated(state: State, job_id: str, token: str, token_at_ms: Millis, *, any_id: bool) -> Submission | None:
+    """Return the earlier submission of this job with this token; None: there was none. `any_id`: the leader has
+    chosen the id, so it may differ.
+
+    Raises:
+        FailedPrecondition: There may have been one, which the state no longer has.
+    """
+    client, number = parse_token(token)
+    known = state.submissions.get(client)
+    if known is not None and known.number == number and (any_id or known.id == job_id):
+        return known
+    if known is not None and number < known.number:
+        raise FailedPrecondition(f"job {job_id}: the request is outdated; its client has submitted a newer job since")
+    is_next = known is not None and number > known.number
+    if not is_next and token_at_ms < state.submissions_from_ms:
+        raise FailedPrecondition(
+            f"job {job_id}: its token is {(state.now_ms - token_at_ms) // 1_000} s old, and more than "
+            f"{state.limits.clients_max} other clients have submitted jobs in that time, so it may have run already; "
+            "check that the clocks of client and masters agree"
+        )
+    return None

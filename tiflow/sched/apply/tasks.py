@@ -1,0 +1,552 @@
+"""Handlers that place tasks, and that record their events.
+
+They work on ranges: an event of five hundred tasks of a placement costs about as much as that of a single task.
+"""
+
+from collections.abc import Callable, Iterator
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from tiflow.errors import ResourceExhausted
+from tiflow.sched.apply.failures import record_failed_start, record_success
+from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
+from tiflow.sched.state.room import Room, blocked_max, room_max
+from tiflow.sched.state.tables import ChunkKey, GroupKey
+from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, GroupSpec, Millis, RetryPolicy
+
+
+def place_tasks(draft: Draft, command: PlaceTasks) -> tuple[Placement, ...]:
+    """Apply a plan, and return the new placements. Stale parts of the plan are ignored."""
+    state = draft.state
+    running: dict[str, int] = {}
+    of_project: dict[str, int] = {}
+    limits = _Limits(state)
+    accepted = []
+    for place in _with_uid(state, command):
+        executor = state.executors.get(place.executor)
+        group = draft.group((place.uid, place.group))
+        if executor is None or group is None or group.held or not group.waiting or not _takes(state, executor, place):
+            continue
+        taken = running.get(executor.uid, state.active(executor.uid)) + place.stop - place.start
+        if taken > room_max(state, executor):
+            continue
+        constrained = (place.uid, place.group) in state.constrained
+        if constrained and not limits.allow(executor, group, place.stop - place.start):
+            continue
+        project = state.project(state.jobs[state.job_ids[place.uid]].spec.project)
+        has = of_project.get(project.name, state.usage_of(project.name).running) + place.stop - place.start
+        if 0 < project.slots_max < has:
+            continue
+        placement = _place(draft, group, place)
+        if placement is not None:
+            running[executor.uid] = taken
+            of_project[project.name] = has
+            if constrained:
+                limits.take(executor, group, place.stop - place.start)
+            accepted.append(placement)
+    return tuple(accepted)
+
+
+def _with_uid(state: State, command: PlaceTasks) -> tuple[Place, ...]:
+    if not command.job_id:
+        return command.places
+    job = state.jobs.get(command.job_id)
+    if job is None or job.token != command.token:  # its submission was rejected
+        return ()
+    return tuple(replace(place, uid=job.uid) for place in command.places)
+
+
+class _Limits:
+    """The remaining resources of executors, and tasks per executor, while the parts of a plan are accepted."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._rooms: dict[str, Room] = {}
+        self._held: dict[GroupKey, dict[str, int]] = {}  #: by group and executor: number of placed tasks
+
+    def allow(self, executor: Executor, group: Group, count: int) -> bool:
+        spec, room = self._state.spec_of(group), self._room(executor)
+        if room.addable(tuple(spec.resources.items())) < count:
+            return False
+        most = spec.placement.max_per_executor
+        return not most or self._tasks_by_executor(group).get(executor.uid, 0) + count <= most
+
+    def take(self, executor: Executor, group: Group, count: int) -> None:
+        spec = self._state.spec_of(group)
+        self._room(executor).take(count, tuple(spec.resources.items()))
+        if spec.placement.max_per_executor:
+            held = self._tasks_by_executor(group)
+            held[executor.uid] = held.get(executor.uid, 0) + count
+
+    def _room(self, executor: Executor) -> Room:
+        if executor.uid not in self._rooms:
+            self._rooms[executor.uid] = Room.of(self._state, executor, room_max(self._state, executor))
+        return self._rooms[executor.uid]
+
+    def _tasks_by_executor(self, group: Group) -> dict[str, int]:
+        key = (group.uid, group.name)
+        if key not in self._held:
+            self._held[key] = self._state.tasks_per_executor(*key)
+        return self._held[key]
+
+
+def task_events(draft: Draft, command: TaskEvents) -> int:
+    """Record events of tasks. Return the number of ignored ones: duplicate, late, or for a placement that has
+    ended."""
+    ignored = 0
+    for event in command.events:
+        placement = draft.placement(event.placement)
+        if (
+            placement is None
+            or placement.executor != command.executor
+            or placement.incarnation != command.incarnation
+            or not placement.start <= event.start < event.stop <= placement.stop
+        ):
+            ignored += 1
+            continue
+        named = ((1 << (event.stop - event.start)) - 1) << (event.start - placement.start)
+        bits = named & placement.left
+        whole = bits == named
+        end = _END_HANDLERS.get(event.kind)
+        if event.kind == "started" and bits & ~placement.started:
+            _add_steps(draft, placement, bits & ~placement.started, "started")
+            draft.placements[placement.id] = replace(placement, started=placement.started | bits)
+        elif end is None or not bits or (event.results and not whole):
+            ignored += 1
+        else:
+            end(draft, placement, bits, event)
+            _count_used(draft, placement, event)
+    return ignored
+
+
+def reusable_slots(state: State, command: TaskEvents) -> int:
+    """Return how many slots that the command will free can be used by a plan that is made before it is applied.
+
+    Such a plan does not know the state after the command: retries and released groups may have a higher priority than
+    the tasks that wait now, and quotas, shares and free resources change. So a slot counts only if its task needed no
+    resources, and if all waiting tasks have the same priority and project as this task.
+    """
+    waiting = [(priority, project) for priority, projects in state.queues.items() for project in projects]
+    ended: dict[int, int] = {}
+    for event in command.events:
+        placement = state.placements.get(event.placement)
+        if (
+            placement is None
+            or event.kind not in _END_HANDLERS
+            or not placement.start <= event.start < event.stop <= placement.stop
+        ):
+            continue
+        spec = state.jobs[placement.job_id].spec
+        if waiting == [(spec.priority, spec.project)] and (placement.uid, placement.group) not in state.constrained:
+            named = ((1 << (event.stop - event.start)) - 1) << (event.start - placement.start)
+            ended[placement.id] = ended.get(placement.id, 0) | (named & placement.left & ~placement.blocked)
+    return sum(bits.bit_count() for bits in ended.values())
+
+
+def block_tasks(draft: Draft, command: BlockTasks) -> None:
+    placement = draft.placement(command.placement)
+    if placement is None:
+        return
+    bits = 0
+    for index in command.tasks:
+        if placement.start <= index < placement.stop:
+            bits |= 1 << (index - placement.start)
+    bits &= placement.left
+    more = bits.bit_count() - placement.blocked.bit_count()
+    most = blocked_max(draft.state, draft.state.executors[placement.executor])
+    if more > 0 and draft.state.tasks_blocked.get(placement.executor, 0) + more > most:
+        raise ResourceExhausted(f"at most {most} tasks of this executor can wait for other jobs at the same time")
+    _set_blocked(draft, placement, bits)
+
+
+def _set_blocked(draft: Draft, placement: Placement, bits: int) -> Placement:
+    key = (placement.uid, placement.group)
+    group = draft.group(key)
+    assert group is not None, f"placement {placement.id} has no group"
+    more = bits.bit_count() - placement.blocked.bit_count()
+    draft.groups[key] = replace(group, blocked=group.blocked + more)
+    draft.placements[placement.id] = placement = replace(placement, blocked=bits)
+    return placement
+
+
+def blocked_tasks(placement: Placement) -> tuple[int, ...]:
+    """Return the indexes of the blocked tasks, in order."""
+    return tuple(index for start, stop in runs(placement.blocked, placement.start) for index in range(start, stop))
+
+
+def _count_used(draft: Draft, placement: Placement, event: TaskEvent) -> None:
+    key = (placement.uid, placement.group)
+    group = draft.groups.get(key)
+    if group is not None and (event.cpu_us or event.memory_bytes):
+        most = max(group.memory_bytes, event.memory_bytes)
+        cpu_us = min(group.cpu_us + event.cpu_us, AMOUNT_MAX)  # a snapshot cannot hold larger integers
+        draft.groups[key] = replace(group, cpu_us=cpu_us, memory_bytes=most)
+
+
+def lose_placement(draft: Draft, placement: Placement, executor: Executor, reason: str) -> None:
+    """End a placement whose executor is gone. This does not count as a failure of its tasks. But a task that was lost
+    on several different executors may be the cause of their crashes, so it fails; if there are fewer executors, it
+    fails after more losses. If its attempts are unlimited, each further loss counts as a failure instead, so that it
+    waits longer and longer. For members of framework jobs, which may run for a year, the count restarts after a
+    healthy run."""
+    state, limits = draft.state, draft.state.limits
+    healthy = placement.uid in state.framework and state.wall_ms - placement.placed_at_ms >= limits.lost_reset_ms
+    lost_on = (executor.uid,) if healthy else (*placement.lost_on, executor.uid)
+    group, bits = _remove_tasks(draft, placement, placement.left)
+    often = limits.lost_too_often(lost_on)
+    job = draft.job(placement.uid)
+    assert job is not None, f"placement {placement.id} has no job"
+    retry = group_spec(job, group).retry
+    again = not group.closed and not (often and retry.attempts != 0)
+    _add_steps(draft, placement, bits, "lost", reason, again=again)
+    if group.closed or not bits:
+        return
+    if not again:
+        different = len(set(lost_on))
+        which = f"{different} different ones" if different > 1 else "always the same"
+        error = f"lost {len(lost_on)} times with its executor ({which}); the last one was {executor.name}"
+        _fail(draft, placement, bits, error)
+        return
+    failures, due_at_ms = _failures_after(draft, placement, retry), state.now_ms
+    if often:
+        failures += 1
+        due_at_ms += backoff_ms(retry, placement.uid, placement.start, placement.attempt, failures)
+    while limits.lost_too_often(lost_on):
+        lost_on = lost_on[1:]
+    _add_retries(draft, placement, bits, due_at_ms, failures, lost_on)
+
+
+def unset_succeeded(draft: Draft, key: GroupKey, index: int) -> None:
+    """Remove a task from those that have succeeded."""
+    chunk, bit = (*key, index // CHUNK_TASKS), 1 << (index % CHUNK_TASKS)
+    ended = draft.chunk(chunk)
+    assert ended.succeeded & bit, f"task {key}/{index} has not succeeded"
+    draft.ended[chunk] = replace(ended, succeeded=ended.succeeded & ~bit)
+
+
+def revoked_bits(chunk: Callable[[ChunkKey], Ended], key: GroupKey, start: int, stop: int) -> int:
+    """Return which of the tasks [start, stop) of a group were revoked, as a bit set whose bit 0 is task `start`."""
+    return _collect_bits(lambda number: chunk((*key, number)).revoked, start, stop)
+
+
+def failed_bits(chunk: Callable[[ChunkKey], Ended], key: GroupKey, start: int, stop: int) -> int:
+    """Return which of the tasks [start, stop) of a group have failed, as a bit set whose bit 0 is task `start`."""
+    return _collect_bits(lambda number: chunk((*key, number)).failed, start, stop)
+
+
+def _collect_bits(bits_of: Callable[[int], int], start: int, stop: int) -> int:
+    """Return the bits of tasks [start, stop) from the bit sets of their chunks, which `bits_of` returns."""
+    bits = 0
+    for number in range(start // CHUNK_TASKS, (stop - 1) // CHUNK_TASKS + 1):
+        shift = number * CHUNK_TASKS - start
+        found = bits_of(number)
+        bits |= found << shift if shift >= 0 else found >> -shift
+    return bits & ((1 << (stop - start)) - 1)
+
+
+def fresh_runs(state: State, group: Group) -> Iterator[tuple[int, int]]:
+    """Yield the ranges [start, stop) of tasks of a group that were neither placed nor revoked."""
+    if not group.revoked:
+        yield group.cursor, group.count
+        return
+    key = (group.uid, group.name)
+    for start in range(group.cursor, group.count, CHUNK_TASKS):
+        stop = min(group.count, start + CHUNK_TASKS)
+        gone = revoked_bits(lambda chunk: state.ended.get(chunk, Ended()), key, start, stop)
+        yield from runs(((1 << (stop - start)) - 1) & ~gone, start)
+
+
+def runs(bits: int, start: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges [start, stop) of tasks in a bit set whose bit 0 is task `start`, in order."""
+    while bits:
+        skip = (bits & -bits).bit_length() - 1
+        bits >>= skip
+        start += skip
+        length = (~bits & (bits + 1)).bit_length() - 1
+        yield start, start + length
+        bits >>= length
+        start += length
+
+
+def lowest(bits: int, count: int) -> int:
+    """Return the `count` lowest of the set bits."""
+    if bits.bit_count() <= count:
+        return bits
+    kept = 0
+    for _ in range(count):
+        kept |= bits & -bits
+        bits &= bits - 1
+    return kept
+
+
+def backoff_ms(policy: RetryPolicy, uid: int, index: int, attempt: int, failures: int) -> Millis:
+    """Return how long a task waits before its next attempt.
+
+    The time grows by the multiplier of the policy with each failure. A jitter of up to 10 % spreads the retries of
+    tasks that failed together; it comes from a hash, because all replicas must compute the same value.
+    """
+    jitter = crc32(b"%d/%d/%d" % (uid, index, attempt)) % 2_001 - 1_000
+    return int(policy.backoff_after_s(failures) * (10_000 + jitter) / 10)
+
+
+# ---- placement
+
+
+def _takes(state: State, executor: Executor, place: Place) -> bool:
+    return (
+        executor.alive
+        and executor.name not in state.drains
+        and executor.incarnation == place.incarnation
+        and 0 < place.stop - place.start <= state.limits.placement_tasks_max
+    )
+
+
+def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
+    key = (place.uid, place.group)
+    job = draft.job(place.uid)
+    assert job is not None, f"group {key} has no job"
+    if job.paused:
+        return None
+    failures, lost_on = 0, _NO_LOSSES
+    cursor = group.cursor
+    left = (1 << (place.stop - place.start)) - 1
+    if place.attempt == 1 and not group.steps:
+        if place.start < cursor or place.stop > group.count:
+            return None
+        gone = revoked_bits(draft.chunk, key, cursor, place.stop) if group.revoked else 0
+        skipped = (1 << (place.start - cursor)) - 1
+        left &= ~(gone >> (place.start - cursor))
+        if gone & skipped != skipped or not left:
+            return None
+        cursor = place.stop
+    else:
+        first = _take_retries(draft, key, place)
+        if first is None:
+            return None
+        failures, lost_on = first.failures, first.lost_on
+    if not job.started_at_ms or job.queue_deadline_at_ms:
+        started_at_ms = job.started_at_ms or draft.state.wall_ms
+        draft.jobs[job.id] = replace(job, started_at_ms=started_at_ms, queue_deadline_at_ms=0)
+    placement = Placement(
+        id=draft.next_placement,
+        uid=place.uid,
+        job_id=job.id,
+        group=place.group,
+        start=place.start,
+        stop=place.stop,
+        attempt=place.attempt,
+        executor=place.executor,
+        incarnation=place.incarnation,
+        left=left,
+        failures=failures,
+        lost_on=lost_on,
+        placed_at_ms=draft.state.wall_ms,
+    )
+    draft.next_placement += 1
+    draft.placements[placement.id] = placement
+    _add_steps(draft, placement, left, "placed")
+    attempts = max(group.attempts, place.attempt)
+    draft.groups[key] = replace(group, cursor=cursor, running=group.running + left.bit_count(), attempts=attempts)
+    return placement
+
+
+def _add_steps(
+    draft: Draft, placement: Placement, bits: int, kind: str, reason: str = "", *, again: bool = False
+) -> None:
+    """Add an event of these tasks of a placement to the story of the job."""
+    details = (kind, placement.group, placement.attempt, placement.executor, reason, again)
+    draft.add_steps(placement.uid, runs(bits, placement.start), details)
+
+
+_NO_LOSSES: tuple[str, ...] = ()
+
+
+def _take_retries(draft: Draft, key: GroupKey, place: Place) -> Retry | None:
+    """Delete the retries of the tasks of `place`, and return the first of them. They must be due, and have the same
+    attempt number, failures and losses; otherwise nothing is deleted, and None is returned."""
+    taken: list[Retry] = []
+    position = place.start
+    while position < place.stop:
+        retry = draft.retry(key, position)
+        if retry is None or retry.attempt != place.attempt or retry.due_at_ms > draft.state.now_ms:
+            return None
+        taken.append(retry)
+        if (retry.failures, retry.lost_on) != (taken[0].failures, taken[0].lost_on):
+            return None
+        position = retry.stop
+    for retry in taken:
+        draft.retries[(*key, retry.index)] = None
+    if position > place.stop:
+        draft.retries[(*key, place.stop)] = replace(taken[-1], index=place.stop)
+    return taken[0]
+
+
+# ---- the end of tasks. Each function removes the tasks in `bits`, a subset of `left`, from the placement.
+
+
+def _remove_tasks(draft: Draft, placement: Placement, bits: int, *, succeeded: bool = False) -> tuple[Group, int]:
+    """Remove tasks from their placement. Revoked tasks are recorded as canceled, unless they have succeeded.
+
+    Return the group, and the other tasks, whose end the caller must record.
+    """
+    if placement.blocked:
+        placement = _set_blocked(draft, placement, placement.blocked & ~bits)
+    left = placement.left & ~bits
+    draft.placements[placement.id] = (
+        replace(placement, left=left, started=placement.started & left, revoked=placement.revoked & left)
+        if left
+        else None
+    )
+    key = (placement.uid, placement.group)
+    group = draft.group(key)
+    assert group is not None, f"placement {placement.id} has no group"
+    gone = 0 if succeeded else bits & placement.revoked
+    group = replace(group, running=group.running - bits.bit_count(), revoked=group.revoked + gone.bit_count())
+    draft.groups[key] = group
+    if gone:
+        _add_steps(draft, placement, gone, "canceled")
+    for chunk, mask in _chunks(placement, gone):
+        ended = draft.chunk((*key, chunk))
+        draft.ended[(*key, chunk)] = replace(ended, revoked=ended.revoked | mask)
+    draft.touched[placement.uid] = None
+    return group, bits & ~gone
+
+
+def _succeeded(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    group, _ = _remove_tasks(draft, placement, bits, succeeded=True)
+    key = (placement.uid, placement.group)
+    draft.groups[key] = replace(group, succeeded=group.succeeded + bits.bit_count())
+    for chunk, mask in _chunks(placement, bits):
+        ended = draft.chunk((*key, chunk))
+        draft.ended[(*key, chunk)] = replace(ended, succeeded=ended.succeeded | mask)
+    _add_steps(draft, placement, bits, "succeeded")
+    if draft.state.failures:
+        record_success(draft, draft.state.executors[placement.executor])
+    if event.results:
+        _add_row(draft, placement, event.start, event.stop, outcome="succeeded", results=event.results, event=event)
+
+
+def _failed(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    group, bits = _remove_tasks(draft, placement, bits)
+    job = draft.job(placement.uid)
+    assert job is not None, f"placement {placement.id} has no job"
+    spec = group_spec(job, group)
+    healthy = 0 < (spec.retry.backoff_reset_s or 0) * 1_000 <= event.run_ms
+    failures = 1 if healthy else placement.failures + 1
+    again = bits
+    if group.closed or not spec.retry.allows_retry(failures) or _is_final(spec, event):
+        again = 0
+    elif job.spec.retries_max is not None:
+        again = lowest(bits, job.spec.retries_max - job.retries)
+        draft.jobs[job.id] = replace(job, retries=job.retries + again.bit_count())
+    error = event.error or f"exit code {event.exit_code}"
+    if event.exit_code == NOT_STARTED:
+        record_failed_start(draft, draft.state.executors[placement.executor], group, error)
+    if again:
+        _add_steps(draft, placement, again, "failed", error, again=True)
+        wait_ms = backoff_ms(spec.retry, placement.uid, event.start, placement.attempt, failures)
+        _add_retries(draft, placement, again, draft.state.now_ms + wait_ms, failures, placement.lost_on)
+    if again != bits:
+        _add_steps(draft, placement, bits & ~again, "failed", error)
+        _fail(draft, placement, bits & ~again, error, event)
+
+
+def _is_final(spec: GroupSpec, event: TaskEvent) -> bool:
+    """Whether a retry cannot help, according to the executor or the retry policy."""
+    if event.final or (event.exit_code and event.exit_code in spec.retry.final_exit_codes):
+        return True
+    return bool(spec.retry.final_errors) and event.error.partition(":")[0] in spec.retry.final_errors
+
+
+def _returned(draft: Draft, placement: Placement, bits: int, event: TaskEvent) -> None:
+    """Make tasks wait again that an executor returned or killed on request, which is no failure. In a closed group
+    they are canceled."""
+    group, bits = _remove_tasks(draft, placement, bits)
+    _add_steps(draft, placement, bits, event.kind, again=not group.closed)
+    if not group.closed:
+        job = draft.job(placement.uid)
+        assert job is not None, f"placement {placement.id} has no job"
+        failures = _failures_after(draft, placement, group_spec(job, group).retry)
+        _add_retries(draft, placement, bits, draft.state.now_ms, failures, placement.lost_on)
+
+
+def _failures_after(draft: Draft, placement: Placement, retry: RetryPolicy) -> int:
+    """Return the number of failures after an attempt that did not fail. A healthy run resets it for members of
+    framework jobs, which start as soon as they are placed."""
+    ran_ms = draft.state.wall_ms - placement.placed_at_ms
+    healthy = placement.uid in draft.state.framework and 0 < (retry.backoff_reset_s or 0) * 1_000 <= ran_ms
+    return 0 if healthy else placement.failures
+
+
+_END_HANDLERS = {"succeeded": _succeeded, "failed": _failed, "released": _returned, "canceled": _returned}
+
+
+def _add_retries(
+    draft: Draft, placement: Placement, bits: int, due_at_ms: Millis, failures: int, lost_on: tuple[str, ...]
+) -> None:
+    for start, stop in runs(bits, placement.start):
+        draft.retries[placement.uid, placement.group, start] = Retry(
+            start, placement.attempt + 1, due_at_ms, failures, lost_on, stop
+        )
+
+
+def _fail(draft: Draft, placement: Placement, bits: int, error: str, event: TaskEvent | None = None) -> None:
+    key = (placement.uid, placement.group)
+    group = draft.groups[key]
+    limits = draft.state.limits
+    many = group.failed >= limits.errors_whole_max
+    error = error[: limits.error_chars_later if many else limits.error_chars_max]
+    draft.groups[key] = replace(group, failed=group.failed + bits.bit_count())
+    for chunk, mask in _chunks(placement, bits):
+        ended = draft.chunk((*key, chunk))
+        draft.ended[(*key, chunk)] = replace(ended, failed=ended.failed | mask)
+    for start, stop in runs(bits, placement.start):
+        _add_row(draft, placement, start, stop, outcome="failed", error=error, event=event)
+
+
+def _chunks(placement: Placement, bits: int) -> Iterator[tuple[int, int]]:
+    """Convert a bit set of a placement to bit sets of the chunks of its group: at most two."""
+    chunk, offset = divmod(placement.start, CHUNK_TASKS)
+    bits <<= offset
+    low, high = bits & _CHUNK_MASK, bits >> CHUNK_TASKS
+    if low:
+        yield chunk, low
+    if high:
+        yield chunk + 1, high
+
+
+_CHUNK_MASK = (1 << CHUNK_TASKS) - 1
+
+
+def _add_row(
+    draft: Draft,
+    placement: Placement,
+    start: int,
+    stop: int,
+    *,
+    outcome: str,
+    results: bytes = b"",
+    error: str = "",
+    event: TaskEvent | None = None,
+) -> None:
+    job = draft.job(placement.uid)
+    assert job is not None, f"placement {placement.id} has no job"
+    draft.results[job.uid, job.result_rows] = ResultRow(
+        placement.group,
+        start,
+        stop,
+        placement.attempt,
+        placement.executor,
+        placement.incarnation,
+        outcome,
+        results,
+        error,
+        draft.state.wall_ms,
+        cpu_us=event.cpu_us if event else 0,
+        memory_bytes=event.memory_bytes if event else 0,
+    )
+    draft.jobs[job.id] = replace(job, result_rows=job.result_rows + 1)

@@ -1,0 +1,90 @@
+"""Returns an archived job to the state, so that it can be retried or changed like any other.
+
+The archive keeps its version, which is hidden while the state has the job, and replaced when it is archived again.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec import msgpack
+from msgspec.structs import astuple, replace
+
+from tiflow.base.parts import in_parts
+from tiflow.errors import FailedPrecondition, NotFound
+from tiflow.sched.apply.checkpoints import COPIED
+from tiflow.sched.apply.jobs import check_room, id_is_taken
+from tiflow.sched.state.checkpoint_table import CheckpointChange
+from tiflow.sched.state.commands import UnarchiveJob
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.model import MASTERS, WHOLE_ARCHIVE_FORMAT, Ended, Saved
+from tiflow.sched.state.result_table import numbered
+
+PART_BYTES, PART_RECORDS = 512 << 10, 500
+
+
+def unarchive_commands(
+    archive: State, checkpoints: Sequence[Saved], *, has_checkpoints: bool = False
+) -> list[UnarchiveJob]:
+    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints.
+    `has_checkpoints`: whether it has any, wherever they are stored."""
+    (job,) = archive.jobs.values()
+    # only an archive that the masters have made has the fences; a database copies all checkpoints or none
+    is_copied = (
+        COPIED in archive.checkpoints.of(job.uid).fences if archive.storage.place == MASTERS else has_checkpoints
+    )
+    last = UnarchiveJob(
+        job.uid,
+        story=archive.stories.get(job.uid),
+        job=replace(job, has_inherited=job.has_inherited or bool(job.from_uid and is_copied)),
+        is_counted=archive.format >= WHOLE_ARCHIVE_FORMAT,
+    )
+    return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
+
+
+def _parts(uid: int, archive: State, checkpoints: Sequence[Saved]) -> Iterator[UnarchiveJob]:
+    limits = (lambda record: len(msgpack.encode(record))), PART_BYTES, PART_RECORDS
+    ended = ((name, chunk, tuple(map(_bytes, astuple(sets)))) for (_, name, chunk), sets in archive.ended.items())
+    rows = (row for (_, block), rows in archive.results.plain.items() for row in numbered(block, rows))
+    yield from (UnarchiveJob(uid, groups=tuple(part)) for part in in_parts(archive.groups.values(), *limits))
+    yield from (UnarchiveJob(uid, ended=tuple(part)) for part in in_parts(ended, *limits))
+    yield from (UnarchiveJob(uid, packed=tuple(part)) for part in in_parts(archive.results.packed.values(), *limits))
+    yield from (UnarchiveJob(uid, checkpoints=tuple(part)) for part in in_parts(checkpoints, *limits))
+    steps = archive.steps.of(uid)
+    yield from (UnarchiveJob(uid, steps=tuple(part)) for part in in_parts(steps.steps.values(), *limits))
+    yield from (UnarchiveJob(uid, signals=tuple(part)) for part in in_parts(steps.signals.values(), *limits))
+    if fences := archive.checkpoints.of(uid).fences:
+        yield UnarchiveJob(uid, fences=fences)
+    for part in map(dict, in_parts(rows, *limits)):
+        yield UnarchiveJob(uid, row_numbers=tuple(part), rows=tuple(part.values()))
+
+
+def _bytes(bits: int) -> bytes:
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
+    state, uid, job = draft.state, command.uid, command.job
+    if uid in state.job_ids:
+        return
+    if uid in state.deleted:
+        raise NotFound(f"job {state.deleted[uid].job_id} not found: it was deleted")
+    earlier = state.unarchiving if command.part else ()
+    if len(earlier) != command.part or (earlier and earlier[0].uid != uid):
+        raise FailedPrecondition("the job could not be read from the archive without an interruption; try again")
+    draft.unarchiving = (*earlier, command) if job is None else ()
+    if job is None:
+        return
+    if job.id in state.jobs:
+        raise id_is_taken(job.id)
+    check_room(state, job.id, job.spec_bytes + job.added_bytes)
+    draft.jobs[job.id], draft.unarchived = replace(job, unarchived=True), (*earlier, command)
+    for part in draft.unarchived:
+        draft.groups.update(((uid, group.name), group) for group in part.groups)
+        draft.results.update(((uid, number), row) for number, row in zip(part.row_numbers, part.rows, strict=True))
+        draft.job_steps.update(((uid, step.spec.number), step) for step in part.steps)
+        draft.signals.update(((uid, signal.token), signal) for signal in part.signals)
+        for name, chunk, sets in part.ended:
+            draft.ended[uid, name, chunk] = Ended(*(int.from_bytes(bits, "little") for bits in sets))
+        if state.storage.place == MASTERS:  # a database has kept them
+            values: dict[str, Saved | None] = {saved.key: saved for saved in part.checkpoints}
+            draft.checkpoints.append(CheckpointChange(uid, values, dict(part.fences)))

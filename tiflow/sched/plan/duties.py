@@ -1,0 +1,99 @@
+"""The commands that the leader must propose now, apart from placements, and when it must check again."""
+
+from collections.abc import Iterable, Sequence
+from heapq import nsmallest
+from typing import TypeVar
+
+from tiflow.sched.state.commands import AnyCommand, CancelJob, CloseGroups, EndTimers, ExpireExecutor, ExpireJob
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Job
+from tiflow.spec.model import Millis
+
+T = TypeVar("T", Millis, tuple[Millis, int])
+
+ORPHANS_AT_ONCE = 100
+TIMERS_AT_ONCE = 200
+
+
+def due(state: State, lost: Iterable[tuple[str, int]], now_ms: Millis, gone: Iterable[int] = ()) -> list[AnyCommand]:
+    """Return the commands that are due.
+
+    Args:
+        state: Read-only.
+        lost: (uid, incarnation) of executors whose lease has expired; those that the state knows as ended are
+            ignored.
+        now_ms: Log time at which the commands will be applied, or earlier.
+        gone: Uids of jobs whose client has sent nothing for its TTL.
+    """
+    reached, _ = _split(state.deadlines, (now_ms + 1, 0))
+    late = {uid: None for at_ms, uid in reached if state.is_deadline(at_ms, uid)}
+    expire_jobs: list[AnyCommand] = [ExpireJob(uid) for uid in sorted(late)]
+    clients_gone: list[AnyCommand] = [
+        CloseGroups(uid, f"its client is gone: no request for {job.spec.client_ttl_ms} ms")
+        for uid in sorted(gone)
+        if (job := state.job_of(uid)) is not None and needs_client(job)
+    ]
+    orphans = (state.jobs[state.job_ids[uid]] for uid in nsmallest(ORPHANS_AT_ONCE, state.orphans))
+    cancels = [CancelJob(job.id, job.uid, reason="its parent has ended", if_orphan=True) for job in orphans]
+    return [*expire_jobs, *clients_gone, *cancels] + [
+        ExpireExecutor(uid, incarnation, "its lease expired")
+        for uid, incarnation in sorted(lost)
+        if (executor := state.executors.get(uid)) is not None
+        and executor.alive
+        and executor.incarnation == incarnation
+    ]
+
+
+def due_timers(state: State, wall_ms: Millis) -> EndTimers | None:
+    """Return the command for the steps of durable jobs whose time is over; None: there are none."""
+    steps = tuple((uid, number) for at_ms, uid, number in state.steps.timers[:TIMERS_AT_ONCE] if at_ms <= wall_ms)
+    return EndTimers(steps) if steps else None
+
+
+def recalled(state: State, now_ms: Millis) -> dict[str, tuple[int, ...]]:
+    """Return the placements to stop and place elsewhere because their executor is drained: by uid of the executor, a
+    non-empty, ascending tuple of placement ids. Those of framework jobs are included at once, because members run
+    until they are stopped; others after the deadline of the drain. O(drains + placements on these executors)."""
+    found: dict[str, tuple[int, ...]] = {}
+    for name, drain in state.drains.items():
+        uid = state.names.get(name, "")
+        if not state.running(uid):
+            continue
+        late = 0 < drain.deadline_at_ms <= now_ms
+        if ids := tuple(row.id for row in state.placements_on(uid) if late or row.uid in state.framework):
+            found[uid] = ids
+    return found
+
+
+def needs_client(job: Job) -> bool:
+    """Whether the job fails if its client is gone."""
+    return bool(job.spec.client_ttl_ms) and not job.closed and not job.ended_at_ms
+
+
+def next_due_ms(state: State, now_ms: Millis) -> Millis | None:
+    """Return the log time of the next retry, or deadline of a job or drain, after `now_ms`; None: there is none. The
+    time of a retry is rounded up to ALARM_STEP_MS; a deadline may be one that its job no longer has.
+
+    Tasks that are already due are not included: they wait for a free slot, and the leader plans whenever one becomes
+    free. O(times that have passed since the state was last written).
+    """
+    _, alarms = _split(state.alarms, now_ms + 1)
+    _, deadlines = _split(state.deadlines, (now_ms + 1, 0))
+    drains = (drain.deadline_at_ms for drain in state.drains.values() if drain.deadline_at_ms > now_ms)
+    return min([*alarms, *(at_ms for at_ms, _ in deadlines), *drains], default=None)
+
+
+def _split(heap: Sequence[T], limit: T) -> tuple[list[T], list[T]]:
+    """Return the entries of a heap that are less than `limit`, and some of the others, which include the least of
+    them."""
+    below: list[T] = []
+    beyond: list[T] = []
+    ahead = [0] if heap else []
+    while ahead:
+        i = ahead.pop()
+        if heap[i] < limit:
+            below.append(heap[i])
+            ahead += [child for child in (2 * i + 1, 2 * i + 2) if child < len(heap)]
+        else:
+            beyond.append(heap[i])
+    return below, beyond

@@ -1,0 +1,46 @@
+"""Placement of tasks that were lost with their executor.
+
+Either the executor or one of its tasks may be the cause of the crash. So a lost task is placed on another executor,
+and a task that was lost more than once (a suspect) on one without other suspects. If a suspect is lost again, it is
+probably the cause; the tasks that ran beside it succeed elsewhere.
+
+Both rules are preferences. If there is no other executor, or after APART_MS, a lost task is placed like any other.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import TypeAlias
+
+from tiflow.sched.plan.candidates import Constraint, Demand
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Group, Retry
+from tiflow.spec.model import Millis
+
+#: whether any executor apart from those with these uids would fit a constraint if it had a free slot
+HasAnother: TypeAlias = Callable[[Constraint, tuple[str, ...]], bool]
+
+
+class LostTasks:
+    """The lost tasks that one plan places."""
+
+    def __init__(self, state: State, now_ms: Millis, has_another: HasAnother) -> None:
+        self._state = state
+        self._now_ms = now_ms
+        self._has_another = has_another
+
+    def of(self, group: Group, demand: Demand) -> Iterator[tuple[Demand, list[Retry]]]:
+        """Yield the due retries of a group that must be placed apart, and the demand that replaces `demand`."""
+        found: dict[tuple[str, ...], list[Retry]] = {}
+        key = (group.uid, group.name)
+        for index in self._state.lost.get(key, ()):
+            retry = self._state.retries[key][index]
+            if retry.due_at_ms <= self._now_ms and retry.apart(self._now_ms):
+                found.setdefault(retry.lost_on, []).append(retry)
+        for lost_on, retries in found.items():
+            avoided = lost_on if self._has_another(demand.constraint, lost_on) else ()
+            yield demand.for_lost_tasks(avoided, self._with_suspects if retries[0].suspect else None), retries
+
+    @cached_property
+    def _with_suspects(self) -> dict[str, None]:
+        """Uids of the executors that run a suspect; the plan adds to them. O(placements)."""
+        return {row.executor: None for row in self._state.placements.values() if row.suspect}

@@ -1,0 +1,170 @@
+"""How many executors each executor group needs. An autoscaler acts on this number; see docs/autoscaling.md.
+
+A task takes a share of an executor: 1/N if N such tasks fit on one. While tasks wait for a group, its busy executors
+evidently have no room for them, so the group needs these, and new ones for the waiting tasks. While nothing waits, it
+needs only the sum of the shares of its running tasks: the surplus executors drain, and new tasks go to the others.
+"""
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Container, Iterable, Sequence
+from itertools import chain
+from math import ceil
+from typing import NamedTuple, TypeAlias
+
+from tiflow.sched.plan.candidates import kind_of
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import Executor, Job
+from tiflow.sched.state.room import UNLIMITED, UNLIMITED_UNLESS_GIVEN, Needs, capacity_of
+from tiflow.spec.model import GROUP_LABEL, ExecutorGroup, GroupSpec, Millis, Selector, is_automatic
+from tiflow.spec.selectors import selects
+
+RETRY_LEAD_MS = 60_000  #: retries count this long before they are due, so that an executor has time to start
+ITEMS_LEAD_MS = 600_000  #: a schedule fails if no executor can list its items, so one starts this long before
+
+_Requirements: TypeAlias = tuple[tuple[Selector, ...], Needs]
+
+
+class GroupLoad(NamedTuple):
+    executors: int  #: alive executors, including those that drain
+    used_slots: int
+    waiting_slots: int  #: tasks that could start if the group had room
+    wanted_executors: int
+
+
+class _Tally:
+    """The tasks of one executor group."""
+
+    def __init__(self, group: ExecutorGroup) -> None:
+        self.group = group
+        self.waiting = 0
+        self.waiting_share = 0.0
+        self.apart = 0  #: new executors that `max-per-executor` requires for the waiting tasks
+        self.shares: dict[str, float] = {}  #: of the running tasks, by executor uid
+        self.can_shrink = True
+
+    def wanted(self, unusable: Iterable[str]) -> int:
+        """`unusable`: uids of executors that get no tasks, although the autoscaler counts them."""
+        if not (self.shares or self.waiting):
+            return 0
+        shares = self.shares | dict.fromkeys(unusable, 1.0)
+        if self.waiting or not self.can_shrink:
+            return len(shares) + max(_round_up(self.waiting_share), self.apart)
+        return _round_up(sum(min(share, 1.0) for share in shares.values()))
+
+
+class Demands:
+    """Adds up the tasks by executor group. Call `add` for each of `jobs()`; the state may change in between."""
+
+    def __init__(self, state: State, groups: Sequence[ExecutorGroup], wall_ms: Millis) -> None:
+        self._state = state
+        self._wall_ms = wall_ms
+        self._now_ms = state.now_ms + max(0, wall_ms - state.wall_ms)  # an idle log has an old time
+        self._tallies = {group.name: _Tally(group) for group in groups}
+        self._chosen: dict[_Requirements, _Tally | None] = {}
+        self._counted: Counter[str] = Counter()  #: waiting tasks by project
+
+    def jobs(self) -> list[int]:
+        """Return the uids of the jobs with waiting or running tasks, in the order in which they use up quotas."""
+        state = self._state
+        queues = (queue for _, projects in sorted(state.queues.items(), reverse=True) for queue in projects.values())
+        return [*chain.from_iterable(queues), *(state.of_job.keys() - state.waiting.keys())]
+
+    def add(self, uid: int) -> None:
+        """Count a job. O(its placements + its groups with waiting tasks)."""
+        if (job := self._state.job_of(uid)) is not None:
+            self._add_running(job)
+            self._add_waiting(job)
+
+    def loads(self, unhealthy: Container[str] = ()) -> dict[str, GroupLoad]:
+        """Return the result by name of the group. `unhealthy`: uids of executors. O(executors + schedules)."""
+        state = self._state
+        members: dict[str | None, list[str]] = {}
+        for uid in state.names.values():
+            members.setdefault(state.executors[uid].labels.get(GROUP_LABEL), []).append(uid)
+        loads, listing = {}, self._listing()
+        for name, tally in self._tallies.items():
+            executors = [state.executors[uid] for uid in members.get(name, ())]
+            used = sum(min(state.active(one.uid), one.slots) for one in executors)
+            wanted = tally.wanted(one.uid for one in executors if one.name in state.drains or one.uid in unhealthy)
+            loads[name] = GroupLoad(len(executors), used, tally.waiting, max(wanted, int(tally in listing)))
+        return loads
+
+    def _listing(self) -> set[_Tally | None]:
+        """Return the groups that must soon list the items of a schedule."""
+        state = self._state
+        soon = state.fires[: bisect_left(state.fires, (self._wall_ms + ITEMS_LEAD_MS,))]
+        specs = (spec for _, name in soon for spec in state.schedules[name].spec.groups)
+        return {self._choose(spec) for spec in specs if spec.items_from}
+
+    def _add_running(self, job: Job) -> None:
+        state = self._state
+        for placement in state.placements_of(job.uid):
+            executor = state.executors[placement.executor]
+            if (tally := self._tallies.get(executor.labels.get(GROUP_LABEL, ""))) is None:
+                continue
+            spec = state.spec_of(state.groups[job.uid, placement.group])
+            fit = max(1, min(_fit(executor, spec), spec.placement.max_per_executor or UNLIMITED))
+            share = tally.shares.get(placement.executor, 0.0)
+            tally.shares[placement.executor] = share + placement.left.bit_count() / fit
+            if job.spec.framework and fit < executor.slots:
+                # A drain moves this worker at once. It might fit nowhere, and the group would grow again.
+                tally.can_shrink = False
+
+    def _add_waiting(self, job: Job) -> None:
+        state = self._state
+        apart: Counter[tuple[str, str]] = Counter()
+        for name in state.waiting.get(job.uid, ()):
+            group = state.groups[job.uid, name]
+            spec, due = state.spec_of(group), state.due.get((job.uid, name))
+            is_ready = group.fresh or (due and due[0][0] <= self._now_ms + RETRY_LEAD_MS)
+            if not is_ready or (tally := self._choose(spec)) is None:
+                continue
+            count = min(group.waiting, self._quota(job.spec.project))
+            self._counted[job.spec.project] += count
+            tally.waiting += count
+            tally.waiting_share += count / _fit(tally.group, spec)
+            if most := spec.placement.max_per_executor:
+                together = (kind_of(spec), "" if kind_of(spec) else name)  # workers are spread by kind
+                apart[together] += count
+                tally.apart = max(tally.apart, ceil(apart[together] / most))
+
+    def _quota(self, project: str) -> int:
+        slots_max = self._state.project(project).slots_max
+        taken = self._state.usage_of(project).running + self._counted[project]
+        return max(0, slots_max - taken) if slots_max else UNLIMITED
+
+    def _choose(self, spec: GroupSpec) -> _Tally | None:
+        """Return the group that grows for such tasks; None if they fit none."""
+        key = spec.selectors, tuple(spec.resources.items())
+        if key not in self._chosen:
+            suitable = (tally for tally in self._tallies.values() if _suits(tally.group, spec))
+            self._chosen[key] = min(suitable, key=lambda tally: _rank(tally.group, spec), default=None)
+        return self._chosen[key]
+
+
+def _fit(executor: Executor | ExecutorGroup, spec: GroupSpec) -> int:
+    """Return how many such tasks the slots and resources of an executor allow."""
+    return min([executor.slots, *(capacity_of(executor, name) // need for name, need in spec.resources.items())])
+
+
+def _is_unknown(group: ExecutorGroup, selector: Selector) -> bool:
+    """Whether only a running executor of the group could tell if it matches."""
+    return is_automatic(selector.key) and selector.key not in group.labels
+
+
+def _suits(group: ExecutorGroup, spec: GroupSpec) -> bool:
+    return _fit(group, spec) > 0 and all(
+        _is_unknown(group, selector) or selects(selector, group.labels.get(selector.key))
+        for selector in spec.selectors
+    )
+
+
+def _rank(group: ExecutorGroup, spec: GroupSpec) -> tuple[int, int]:
+    """Prefer a group that is known to match, then one without special resources that the task would not use."""
+    unused = group.capacity.keys() - spec.resources.keys() - set(UNLIMITED_UNLESS_GIVEN)
+    return sum(_is_unknown(group, selector) for selector in spec.selectors), len(unused)
+
+
+def _round_up(share: float) -> int:
+    return ceil(round(share, 6))  # twenty times 1/10 must not be 3

@@ -1,0 +1,272 @@
+"""Checks the invariants of a state, for tests and the simulator. O(n)."""
+
+from collections.abc import Iterable
+
+from msgspec import msgpack
+
+from tiflow.sched.apply.dependencies import decide
+from tiflow.sched.apply.schedules import active_runs
+from tiflow.sched.query.tasks import results, task_state
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    JOB_TERMINAL,
+    Deleted,
+    Executor,
+    Group,
+    Job,
+    Placement,
+    Schedule,
+    group_spec,
+    job_state,
+)
+from tiflow.sched.state.room import blocked_max, room_max
+from tiflow.spec.model import MASTER_GROUP
+from tiflow.spec.steps import ANY
+
+_encode = msgpack.Encoder().encode
+
+
+def check(state: State) -> None:
+    """Raise AssertionError if the state violates an invariant that `model` or `state` documents."""
+    for job in state.jobs.values():
+        _check_job(state, job)
+    for key, group in state.groups.items():
+        assert key == (group.uid, group.name), key
+        _check_group(state, group)
+    for id, placement in state.placements.items():
+        assert id == placement.id < state.next_placement, placement
+        _check_placement(state, placement)
+    for uid, executor in state.executors.items():
+        assert uid == executor.uid, executor
+        _check_executor(state, executor)
+    for name, schedule in state.schedules.items():
+        assert name == schedule.name, schedule
+        _check_schedule(state, schedule)
+    _check_tables(state)
+    _check_indexes(state)
+
+
+def _check_job(state: State, job: Job) -> None:
+    assert job.uid <= job.mod_revision <= state.revision, job
+    groups = state.groups_of(job)
+    asked = [group.position for group in groups if group.spec is None]
+    assert asked == list(range(len(job.spec.groups))), job
+    assert [group.position for group in groups] == sorted({group.position for group in groups}), job
+    assert len(groups) - len(asked) <= min(job.added, state.limits.pool_groups_max), job
+    assert not job.added or job.spec.open, job
+    assert job.added_bytes == sum(group.spec_bytes for group in groups), job
+    assert job.dropped_failed + job.dropped_canceled <= job.dropped, job
+    assert all(group.closed == job.closed for group in groups), job
+    if job.spec.durable:
+        _check_steps(state, job)
+    elif not job.closed:
+        assert not decide(job, groups), f"{job.id}: a group is held, but its dependencies have ended"
+    assert job.retries <= (job.spec.retries_max or 0), job
+    assert not job.done or (not job.spec.is_pool and state.groups[job.uid, MASTER_GROUP].succeeded == 1), job
+    assert not job.done or not (job.cancel_requested or job.failure), job
+    if job.spec.framework and not job.closed:
+        assert not state.groups[job.uid, MASTER_GROUP].ended, job
+    status = job_state(job, groups)
+    if state.wall_ms:
+        assert bool(job.started_at_ms) >= any(group.cursor for group in groups), job
+        assert job.dropped or bool(job.started_at_ms) == any(group.cursor for group in groups), job
+        assert bool(job.ended_at_ms) == (status in JOB_TERMINAL), (status, job)
+    if job.closed or status in JOB_TERMINAL:
+        assert (job.paused, job.deadline_at_ms, job.queue_deadline_at_ms) == (False, 0, 0), job
+    if status in JOB_TERMINAL:
+        assert job.uid not in state.of_job, job
+    for _, result in results(state, job.uid, 0, job.result_rows):
+        assert result.stop <= state.groups[job.uid, result.group].cursor, result
+        assert result.start < result.stop, result
+
+
+def _check_steps(state: State, job: Job) -> None:
+    steps, master = state.steps.of(job.uid), state.groups[job.uid, MASTER_GROUP]
+    orders = [step.order for step in steps.steps.values()]
+    assert orders == sorted(set(orders)), job
+    assert master.held == bool(master.awaits), master
+    assert master.awaits in (0, ANY, *steps.open), master
+    assert job.closed or master.running or master.waiting, master
+    for step in steps.open_steps():
+        assert not step.needed or step.needed in steps.open or step.needed not in steps.steps, step
+        if step.group and not job.closed:
+            assert task_state(state, job, step.group, step.index)[0] in ("waiting", "placed", "running"), step
+        if step.child_uid and not job.closed:
+            assert not state.jobs[step.child_id].ended_at_ms, step
+
+
+def _check_group(state: State, group: Group) -> None:
+    """Check that each task is in exactly one table, so that it has at most one running attempt and one end."""
+    key = (group.uid, group.name)
+    assert 0 <= group.cursor <= group.count, group
+    assert group.mod_revision <= state.revision, group
+    if most := state.spec_of(group).placement.max_per_executor:
+        assert max(state.tasks_per_executor(*key).values(), default=0) <= most, group
+    succeeded = failed = revoked = running = retried = blocked = 0
+    for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+        ended = state.ended.get((*key, chunk))
+        if ended is not None:
+            succeeded |= ended.succeeded << (chunk * CHUNK_TASKS)
+            failed |= ended.failed << (chunk * CHUNK_TASKS)
+            revoked |= ended.revoked << (chunk * CHUNK_TASKS)
+    for placement in state.placements_of(group.uid):
+        if placement.group == group.name:
+            assert group.awaits or not group.held, placement
+            assert placement.attempt <= group.attempts, placement
+            running = _joined(running, placement.left << placement.start)
+            blocked += placement.blocked.bit_count()
+    for index, retry in state.retries.get(key, {}).items():
+        assert index == retry.index < retry.stop, retry
+        assert retry.attempt > 1 or group.steps, retry
+        assert len(set(retry.lost_on)) < state.limits.lost_executors_max, retry
+        assert len(retry.lost_on) < state.limits.losses_max, retry
+        retried = _joined(retried, ((1 << (retry.stop - index)) - 1) << index)
+    whole = _joined(_joined(succeeded, failed), _joined(running, retried))
+    assert whole >> group.cursor == 0, f"{key}: a task at or after the cursor was placed"
+    whole = _joined(whole, revoked)
+    assert whole >> group.count == 0, group
+    counts = (group.succeeded, group.failed, group.running, group.revoked)
+    assert counts == tuple(bits.bit_count() for bits in (succeeded, failed, running, revoked)), group
+    assert group.blocked == blocked, group
+    if group.was_skipped:
+        assert group.cursor == 0, group
+        assert not group.held, group
+    if group.closed or group.was_skipped:
+        assert not retried, group
+    else:
+        placed, steps = (1 << group.cursor) - 1, state.steps.of(group.uid).steps
+        for index, number in enumerate(group.steps):
+            if steps[number].needed:
+                retried, whole = retried | 1 << index, _joined(whole, 1 << index)
+        assert whole & placed == placed, f"{key}: a task is missing"
+        assert group.waiting == group.count - (whole & ~retried).bit_count(), group
+
+
+def _check_placement(state: State, placement: Placement) -> None:
+    job = state.job_of(placement.uid)
+    assert job is not None, placement
+    assert job.id == placement.job_id, placement
+    policy = group_spec(job, state.groups[placement.uid, placement.group]).retry
+    assert placement.left, placement
+    assert not (placement.started | placement.revoked | placement.blocked) & ~placement.left, placement
+    assert placement.left.bit_length() <= placement.stop - placement.start <= state.limits.placement_tasks_max, (
+        placement
+    )
+    updated = state.jobs[placement.job_id].outdated_below  # an update may have lowered the number of attempts
+    assert updated or policy.allows_retry(placement.failures), placement
+    assert len(set(placement.lost_on)) < state.limits.lost_executors_max, placement
+    assert placement.attempt > placement.failures + len(placement.lost_on), placement
+    executor = state.executors[placement.executor]
+    assert executor.alive, placement
+    assert executor.incarnation == placement.incarnation, placement
+
+
+def _check_executor(state: State, executor: Executor) -> None:
+    assert executor.incarnation <= executor.mod_revision <= state.revision, executor
+    # when blocked tasks continue, an executor may have too many running tasks for a while
+    assert state.tasks_blocked.get(executor.uid, 0) <= blocked_max(state, executor), executor
+    assert state.running(executor.uid) <= room_max(state, executor) + blocked_max(state, executor), executor
+    assert not executor.alive or state.names[executor.name] == executor.uid, executor
+
+
+def _check_schedule(state: State, schedule: Schedule) -> None:
+    assert schedule.uid <= schedule.mod_revision <= state.revision, schedule
+    assert list(schedule.runs) == sorted(set(schedule.runs)), schedule
+    runs_max = state.limits.schedule_runs_max + schedule.keep  # including ended runs that were retried
+    assert len(active_runs(state, schedule)) <= runs_max, schedule
+
+
+def _check_tables(state: State) -> None:
+    assert sum(bool(job.token) for job in state.jobs.values()) <= state.limits.jobs_max  # without follow-ups
+    assert len(state.executors) - len(state.dead) <= state.limits.executors_max
+    assert len(state.dead) <= state.limits.executors_dead_max
+    assert len(state.deleted) <= state.limits.deleted_max
+    assert len(state.drains) <= state.limits.drains_max
+    assert all(name == drain.name and drain.mod_revision <= state.revision for name, drain in state.drains.items())
+    assert len(state.failures) <= state.limits.failures_max
+    assert all(name == failures.name for name, failures in state.failures.items())
+    assert len(state.schedules) <= state.limits.schedules_max
+    assert len(state.projects) <= state.limits.projects_max
+    assert all(name == project.name for name, project in state.projects.items())
+    assert len(state.groups) == sum(len(state.groups_of(job)) for job in state.jobs.values())
+    assert len(state.results) <= sum(job.result_rows for job in state.jobs.values())
+    assert state.results.blocks_of.keys() <= state.groups.keys()
+    assert all((uid, name) in state.groups for uid, name, _ in state.ended)
+    assert all(key in state.groups and rows for key, rows in state.retries.items())
+    newest = [record.events[-1].revision for record in state.events.values()]
+    assert newest == sorted(newest), newest
+    assert all(len(record.events) <= state.limits.events_max for record in state.events.values())
+    assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
+    assert all(uid == story.uid and uid in state.job_ids for uid, story in state.stories.items())
+    assert len(state.pruned) <= state.limits.pruned_max
+    assert len(state.submissions) <= state.limits.clients_max
+    assert state.persisted <= state.revision
+    for table in (state.jobs, state.executors, state.deleted):
+        _check_order(table.values())
+
+
+def _check_order(records: Iterable[Job | Executor | Deleted]) -> None:
+    revisions = [record.mod_revision for record in records]
+    assert revisions == sorted(revisions), revisions
+
+
+def _check_indexes(state: State) -> None:
+    """Check that the indexes equal those of a replica that starts from a snapshot, in the same order where needed."""
+    fresh = State()
+    fresh.now_ms = state.now_ms
+    for table in ("jobs", "groups", "placements", "retries", "executors", "schedules", "results", "stories"):
+        setattr(fresh, table, getattr(state, table))
+    for job_uid, job in state.steps.jobs.items():
+        for number, step in job.steps.items():
+            fresh.steps.write(job_uid, number, step)
+        for signal in job.signals.values():
+            fresh.steps.write_signal(job_uid, signal)
+    assert state.steps.jobs.keys() <= state.job_ids.keys()
+    fresh.rebuild_indexes()
+    for index in (
+        "steps",
+        "orphans",
+        "job_ids",
+        "summary",
+        "summary_of",
+        "spec_bytes_of",
+        "schedule_of",
+        "with_client",
+        "spec_bytes",
+        "story_chars",
+        "names",
+        "of_job",
+        "tasks_running",
+        "tasks_blocked",
+        "loads",
+        "constrained",
+        "waiting",
+        "closing",
+        "fires",
+        "usage",
+        "queues",
+        "lost",
+    ):
+        assert getattr(state, index) == getattr(fresh, index), index
+    assert list(state.dead) == list(fresh.dead)
+    for job_uid, names in state.group_names.items():
+        assert list(names) == list(fresh.group_names[job_uid]), job_uid
+    assert state.group_names.keys() == fresh.group_names.keys()
+    assert list(state.finished) == list(fresh.finished)
+    assert list(state.framework) == list(fresh.framework)
+    for uid, ids in state.on_executor.items():
+        assert list(ids) == list(fresh.on_executor[uid]), uid
+    assert fresh.alarm_set <= state.alarm_set == set(state.alarms), "an alarm is missing"
+    assert set(fresh.deadlines) <= set(state.deadlines), "a deadline is missing"
+    assert state.deadlines[:1] == fresh.deadlines[:1], "the first deadline is stale"
+    assert state.due.keys() == fresh.due.keys()
+    for key, heap in state.due.items():
+        assert set(fresh.due[key]) <= set(heap), key
+        assert heap[0] == fresh.due[key][0], f"{key}: the first entry is stale"
+        assert len(heap) <= 2 * len(state.retries[key]) + 66, key
+
+
+def _joined(bits: int, more: int) -> int:
+    assert not bits & more, f"tasks in two tables: {bits & more:#b}"
+    return bits | more

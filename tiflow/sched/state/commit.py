@@ -1,0 +1,552 @@
+"""Writes the tables of the replicated state, and keeps their indexes up to date.
+
+A handler works on a `Draft`, which reads from the state and collects the changes. If the handler succeeds,
+`State.commit` writes all of them; if it raises, nothing is written.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Callable
+from heapq import heapify, heappop, heappush
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec.structs import replace
+
+from tiflow.sched.state.attempt_log import add_steps, without_steps
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    MASTERS,
+    WHOLE_ARCHIVE_FORMAT,
+    Deleted,
+    Executor,
+    Failures,
+    Group,
+    Job,
+    JobState,
+    Placement,
+    Retry,
+    Schedule,
+    Story,
+    Submission,
+    TaskStep,
+    job_state,
+)
+from tiflow.sched.state.step_table import share_parts
+from tiflow.sched.state.summary import Summary
+from tiflow.sched.state.tables import GroupKey, Tables, Usage
+from tiflow.spec.model import GroupSpec, Millis
+
+if TYPE_CHECKING:
+    from tiflow.sched.state.draft import Draft, Step
+
+TRIM_MAX = 1_000  #: old rows that one command deletes per table, apart from jobs
+ALARM_STEP_MS = 16  #: retry times are rounded up to multiples of this, so that the leader wakes up less often
+_STALE_DUES_MAX = 64  #: stale entries of a heap, beyond the number of valid ones, after which it is rebuilt
+
+
+class State(Tables):
+    """The replicated state."""
+
+    def commit(self, draft: "Draft") -> None:
+        """Write the changes of a command, with its revision as `mod_revision`."""
+        revision = self.revision = max(self.revision, draft.revision)
+        self.format, self.limits, self.marks = draft.format, draft.limits, draft.marks
+        self.hold, self.unarchiving, self.access = draft.hold, draft.unarchiving, draft.access
+        self.histories = draft.histories
+        self.next_placement = draft.next_placement
+        if draft.submission is not None:
+            self._write_submission(draft.submission)
+        for job in draft.jobs.values():
+            if draft.unarchived:
+                self._write_unarchived(draft, job)
+            self._write_job(replace(job, mod_revision=revision))
+        for key in draft.closed:
+            self.retries.pop(key, None)
+            self.due.pop(key, None)
+            self.lost.pop(key, None)
+        for (uid, name, index), retry in draft.retries.items():
+            self._write_retry((uid, name), index, retry)
+        for id, placement in draft.placements.items():
+            self._write_placement(id, placement)
+        for key, group in draft.groups.items():
+            self._write_group(key, replace(group, mod_revision=revision))
+        for uid in dict.fromkeys([key[0] for key in draft.groups] + [key[0] for key in draft.retries]):
+            self._note_queue_change(uid)
+        self.closing.update((uid, None) for uid, _ in draft.closed if uid in self.of_job)
+        self.ended.update(draft.ended)
+        if draft.job_steps or draft.signals:
+            self._write_job_steps(draft)
+        if draft.retried:
+            self.results.drop_failed(draft.retried, self.group_names[draft.retried])
+        if draft.results:
+            self.results.write(draft.results)
+        for uid in dict(draft.dropped):
+            self._drop_groups(uid, [name for owner, name in draft.dropped if owner == uid])
+        for job in draft.jobs.values():  # a job is written whenever its state changes
+            self._index_state(job)
+            if job.spec.durable:
+                self._index_orphans(job)
+        for executor in draft.executors.values():
+            self._write_executor(replace(executor, mod_revision=revision))
+        for failures in draft.failures.values():
+            self._write_failures(failures)
+        for name, drain in draft.drains.items():
+            if drain is None:
+                self.drains.pop(name, None)
+            else:
+                self.drains[name] = replace(drain, mod_revision=revision)
+        for name, project in draft.projects.items():
+            if project is None:
+                self.projects.pop(name, None)
+            else:
+                self.projects[name] = project
+        for name, schedule in draft.schedules.items():
+            self._write_schedule(name, replace(schedule, mod_revision=revision) if schedule else None)
+        for uid, events in draft.events.items():
+            self.events.pop(uid, None)  # moves it to the end
+            self.events[uid] = events
+        if draft.steps:
+            self._write_steps(draft.steps)
+        for job in draft.deleted_jobs:
+            self._remove_job(job)
+            self._note_deletion(job.id, job.uid)
+        for archived in draft.deleted_archived:
+            self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+            self._note_deletion(archived.id, archived.uid)
+        self.storage, self.files_from = draft.storage, draft.files_from
+        self.archived += len(draft.archived)
+        for change in draft.checkpoints:
+            self.checkpoints.write(change)
+        if draft.persisted or draft.restored_from:
+            self._write_persisted(draft)
+        self._drop_passed_times()
+
+    def _write_submission(self, submission: Submission) -> None:
+        self.submissions.pop(submission.client, None)  # moves it to the end
+        self.submissions[submission.client] = submission
+        if len(self.submissions) > self.limits.clients_max:
+            self.submissions_from_ms = self.submissions.pop(next(iter(self.submissions))).at_ms + 1
+
+    def _write_unarchived(self, draft: "Draft", job: Job) -> None:
+        for part in draft.unarchived:
+            for packed in part.packed:
+                self.results.add_packed(packed)
+            if part.story is not None:
+                self._write_story(part.story)
+            if part.is_counted:
+                self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
+
+    def _write_job(self, job: Job) -> None:
+        old = self.jobs.pop(job.id, None)  # moves it to the end
+        self.jobs[job.id] = job
+        self.job_ids[job.uid] = job.id
+        self._count_job(job, _is_active(job) - _is_active(old))
+        if old is None:
+            self._add_spec(job)
+            if job.spec.durable:
+                share_parts(job.spec)
+        else:
+            self._count_spec(job, job.spec_bytes + job.added_bytes - old.spec_bytes - old.added_bytes)
+        self.finished.pop(job.uid, None)
+        if job.ended_at_ms:
+            self.finished[job.uid] = None
+            self.framework.pop(job.uid, None)
+        elif job.spec.framework and job.uid not in self.framework:  # it is new, or runs again
+            self.framework[job.uid] = None
+            for uid in [uid for uid in self.framework if uid > job.uid] if job.uid < self.revision else ():
+                self.framework[uid] = self.framework.pop(uid)  # moves it to the end
+        for at_ms in _deadlines(job):
+            if old is None or at_ms not in _deadlines(old):
+                heappush(self.deadlines, (at_ms, job.uid))
+
+    def _index_state(self, job: Job) -> None:
+        groups = (self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
+        self._summarize(job, job_state(job, groups))
+        if job.spec.client_ttl_ms:
+            self.with_client[job.uid] = None
+
+    def _write_job_steps(self, draft: "Draft") -> None:
+        for (uid, number), step in sorted(draft.job_steps.items(), key=lambda one: one[1].order if one[1] else 0):
+            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write(uid, number, step))
+        for (uid, _), signal in draft.signals.items():
+            self._count_spec(self.jobs[self.job_ids[uid]], self.steps.write_signal(uid, signal))
+
+    def _index_orphans(self, job: Job) -> None:
+        children = (self.job_of(step.child_uid) for step in self.steps.of(job.uid).open_steps())
+        for one in (self.jobs[job.id], *filter(None, children if job.closed or job.retry_token else ())):
+            parent = self.job_of(one.parent[0]) if one.parent else None
+            if one.parent and not one.closed and (parent is None or parent.closed):
+                self.orphans.add(one.uid)
+            else:
+                self.orphans.discard(one.uid)
+
+    def _add_spec(self, job: Job) -> None:
+        self._count_spec(job, job.spec_bytes + job.added_bytes)
+
+    def _count_spec(self, owner: Job | Schedule, more_bytes: int) -> None:
+        if more_bytes:
+            self.spec_bytes += more_bytes
+            if total := self.spec_bytes_of.pop(owner.spec.project, 0) + more_bytes:
+                self.spec_bytes_of[owner.spec.project] = total
+
+    def _summarize(self, job: Job, state: JobState | None) -> None:
+        if self.summary.states.get(job.uid) != state:
+            self.summary.set_job(job.uid, state)
+            own = self.summary_of.pop(job.spec.project, None) or Summary()
+            own.set_job(job.uid, state)
+            if own.states:
+                self.summary_of[job.spec.project] = own
+
+    def _write_group(self, key: GroupKey, group: Group) -> None:
+        old = self.groups.get(key)
+        self.groups[key] = group
+        if old is None:
+            self._index_group(key, group)
+        self._update_usage(group, old)
+        self._update_queue(group)
+
+    def _index_group(self, key: GroupKey, group: Group) -> None:
+        self.group_names.setdefault(group.uid, {})[group.name] = None
+        if _constrained(self.spec_of(group)):
+            self.constrained[key] = None
+
+    def _write_executor(self, executor: Executor) -> None:
+        old = self.executors.pop(executor.uid, None)
+        self.executors[executor.uid] = executor
+        if old is not None and self.names.get(old.name) == old.uid:
+            del self.names[old.name]
+        self.dead.pop(executor.uid, None)
+        if executor.alive:
+            self.names[executor.name] = executor.uid
+            return
+        self.dead[executor.uid] = None
+        if len(self.dead) > self.limits.executors_dead_max:
+            oldest = next(iter(self.dead))
+            del self.dead[oldest], self.executors[oldest]
+
+    def _write_failures(self, failures: Failures) -> None:
+        self.failures.pop(failures.name, None)  # moves it to the end
+        self.failures[failures.name] = failures
+        for old in list(islice(self.failures.values(), 2)):  # deletes up to two old ones for each new one
+            if len(self.failures) > self.limits.failures_max or self.are_forgotten(old):
+                del self.failures[old.name]
+
+    def are_forgotten(self, failures: Failures) -> bool:
+        """Whether the failures are too old to count."""
+        return self.now_ms >= max(failures.at_ms, failures.excluded_until_ms) + self.limits.failures_kept_ms
+
+    def _write_schedule(self, name: str, schedule: Schedule | None) -> None:
+        old = self.schedules.get(name)
+        for one, sign in ((old, -1), (schedule, 1)):
+            if one is not None:
+                self._count_spec(one, sign * one.spec_bytes)
+        if old is not None and (time := _fire_time(old)) is not None:
+            del self.fires[bisect_left(self.fires, time)]
+        for uid in old.runs if old else ():
+            self.schedule_of.pop(uid, None)
+        if schedule is None:
+            del self.schedules[name]
+            return
+        self.schedule_of.update(dict.fromkeys(schedule.runs, name))
+        self.schedules[name] = schedule
+        if (time := _fire_time(schedule)) is not None:
+            insort(self.fires, time)
+
+    def _write_steps(self, steps: "list[Step]") -> None:
+        by_job: dict[int, list[TaskStep]] = {}
+        for step in steps:
+            kind, group, attempt, executor, reason, again = step.details
+            known = self.executors.get(executor)
+            name, reason = known.name if known else "", reason[: self.limits.reason_chars_max]
+            by_job.setdefault(step.uid, []).append(
+                TaskStep(
+                    self.revision, self.wall_ms, kind, group, step.start, step.stop, attempt, name, reason, again
+                )
+            )
+        for uid, added in by_job.items():
+            ended = self.jobs[self.job_ids[uid]].ended_at_ms > 0
+            most = self.limits.story_chars_max
+            self._write_story(add_steps(self.stories.get(uid) or Story(uid), added, most, ended=ended))
+        for _ in range(TRIM_MAX):
+            if self.story_chars <= self.limits.stories_chars_max:
+                break
+            self._write_story(without_steps(next(iter(self.stories.values()))))
+
+    def _write_story(self, story: Story) -> None:
+        old = self.stories.pop(story.uid, None)  # moves it to the end
+        self.stories[story.uid] = story
+        self.story_chars += story.chars - (old.chars if old else 0)
+
+    def _write_placement(self, id: int, placement: Placement | None) -> None:
+        old = self.placements.get(id)
+        row = placement or old
+        if row is None:  # created and ended by the same command
+            return
+        change = (placement.left.bit_count() if placement else 0) - (old.left.bit_count() if old else 0)
+        blocked = (placement.blocked.bit_count() if placement else 0) - (old.blocked.bit_count() if old else 0)
+        if change or blocked:
+            self._count_tasks(row, change, blocked)
+        if placement is None:
+            del self.placements[id]
+            _remove(self.on_executor, row.executor, id)
+            _remove(self.of_job, row.uid, id)
+            if row.uid not in self.of_job:
+                self.closing.pop(row.uid, None)
+            return
+        self.placements[id] = placement
+        if old is None:
+            self.on_executor.setdefault(row.executor, {})[id] = None
+            self.of_job.setdefault(row.uid, {})[id] = None
+
+    def _count_tasks(self, placement: Placement, change: int, blocked: int) -> None:
+        """Change the numbers of running and blocked tasks of an executor, and its loads."""
+        executor = placement.executor
+        running = self.tasks_running.get(executor, 0) + change
+        if running:
+            self.tasks_running[executor] = running
+        else:
+            del self.tasks_running[executor]
+        if blocked:
+            self.tasks_blocked[executor] = self.tasks_blocked.get(executor, 0) + blocked
+            if not self.tasks_blocked[executor]:
+                del self.tasks_blocked[executor]
+        change -= blocked
+        if not change or (placement.uid, placement.group) not in self.constrained:
+            return
+        resources = self.spec_of(self.groups[placement.uid, placement.group]).resources
+        loads = self.loads.setdefault(executor, {})
+        for name, amount in resources.items():
+            load = loads.setdefault(name, {})
+            load[amount] = load.get(amount, 0) + change
+            if not load[amount]:
+                del load[amount]
+            if not load:
+                del loads[name]
+        if not loads:
+            del self.loads[executor]
+
+    def _write_retry(self, key: GroupKey, index: int, retry: Retry | None) -> None:
+        if retry is not None:
+            self.retries.setdefault(key, {})[index] = retry
+            if retry.lost_on:
+                self.lost.setdefault(key, {})[index] = None
+            heappush(self.due.setdefault(key, []), (retry.due_at_ms, index))
+            self._set_alarm(retry.due_at_ms)
+            return
+        rows = self.retries.get(key)
+        if rows is None or (old := rows.pop(index, None)) is None:
+            return
+        if old.lost_on:
+            _remove(self.lost, key, index)
+        if not rows:
+            del self.retries[key], self.due[key]
+            return
+        heap = self.due[key]
+        while not _valid(rows, heap[0]):
+            heappop(heap)
+        if len(heap) > 2 * len(rows) + _STALE_DUES_MAX:
+            self.due[key] = _heap(rows)
+
+    def _set_alarm(self, at_ms: Millis) -> None:
+        at_ms = -(-at_ms // ALARM_STEP_MS) * ALARM_STEP_MS
+        if at_ms > self.now_ms and at_ms not in self.alarm_set:
+            self.alarm_set.add(at_ms)
+            heappush(self.alarms, at_ms)
+
+    def _drop_passed_times(self) -> None:
+        """Remove passed alarms and deadlines. Each is added and removed once, so the amortized cost is small."""
+        while self.alarms and self.alarms[0] <= self.now_ms:
+            self.alarm_set.discard(heappop(self.alarms))
+        while self.deadlines and not self.is_deadline(*self.deadlines[0]):
+            heappop(self.deadlines)
+        if len(self.deadlines) > 4 * len(self.jobs) + _STALE_DUES_MAX:
+            self.deadlines[:] = [entry for entry in self.deadlines if self.is_deadline(*entry)]
+            heapify(self.deadlines)
+
+    def is_deadline(self, at_ms: Millis, uid: int) -> bool:
+        """Whether the job still has this deadline; a closed or ended job has none."""
+        job = self.job_of(uid)
+        return job is not None and at_ms in _deadlines(job)
+
+    def _update_usage(self, group: Group, old: Group | None) -> None:
+        waiting = group.queued - (old.queued if old else 0)
+        running = group.running - group.blocked - (old.running - old.blocked if old else 0)
+        if waiting or running:
+            self._change_usage(self.jobs[self.job_ids[group.uid]].spec.project, waiting=waiting, running=running)
+
+    def _count_job(self, job: Job, change: int) -> None:
+        if change and job.spec.groups and job.spec.groups[0].cause:
+            self.usage.setdefault(job.spec.project, Usage()).follow_ups += change
+        self._change_usage(job.spec.project, jobs=change)
+
+    def _change_usage(self, project: str, *, jobs: int = 0, waiting: int = 0, running: int = 0) -> None:
+        if not (jobs or waiting or running):
+            return
+        usage = self.usage.setdefault(project, Usage())
+        usage.jobs += jobs
+        usage.waiting += waiting
+        usage.running += running
+        if not (usage.jobs or usage.waiting or usage.running):
+            del self.usage[project]
+
+    def _update_queue(self, group: Group) -> None:
+        """Update `queues` and `waiting` for the new version of a group."""
+        names = self.waiting.get(group.uid)
+        waits = group.waiting > 0 and not group.held and not self.jobs[self.job_ids[group.uid]].paused
+        if waits and group.steps:  # its tasks may all wait for other steps
+            waits = (group.uid, group.name) in self.retries
+        if waits == (names is not None and group.name in names):
+            return
+        spec = self.jobs[self.job_ids[group.uid]].spec
+        projects = self.queues.setdefault(spec.priority, {})
+        queue = projects.setdefault(spec.project, [])
+        if names is None:
+            names = self.waiting[group.uid] = {}
+            insort(queue, group.uid)
+        if waits:
+            names[group.name] = None
+            return
+        del names[group.name]
+        if not names:
+            del self.waiting[group.uid], queue[bisect_left(queue, group.uid)]
+            if not queue:
+                del projects[spec.project]
+                if not projects:
+                    del self.queues[spec.priority]
+
+    def _note_queue_change(self, uid: int) -> None:
+        spec = self.jobs[self.job_ids[uid]].spec
+        self.queue_changes.append(((spec.priority, spec.project), uid))
+        self.queue_changes_total += 1
+
+    def _drop_groups(self, uid: int, names: list[str]) -> None:
+        """Delete ended groups of a job, and their rows."""
+        self.results.drop(uid, names)
+        for name in names:
+            group = self.groups.pop((uid, name))
+            self.constrained.pop((uid, name), None)
+            del self.group_names[uid][name]
+            if not self.group_names[uid]:
+                del self.group_names[uid]
+            for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+                self.ended.pop((uid, name, chunk), None)
+
+    def _remove_job(self, job: Job) -> None:
+        self._drop_groups(job.uid, list(self.group_names.get(job.uid, ())))
+        self.with_client.pop(job.uid, None)
+        known = self.jobs[job.id]
+        self._count_spec(known, self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes)
+        del self.jobs[job.id], self.job_ids[job.uid]
+        self._summarize(job, None)
+        self.finished.pop(job.uid, None)
+        self.events.pop(job.uid, None)
+        if (story := self.stories.pop(job.uid, None)) is not None:
+            self.story_chars -= story.chars
+
+    def _note_deletion(self, job_id: str, uid: int) -> None:
+        self.deleted[uid] = Deleted(job_id, uid, self.revision)
+        if len(self.deleted) > self.limits.deleted_max:
+            del self.deleted[next(iter(self.deleted))]
+
+    def _write_persisted(self, draft: "Draft") -> None:
+        if draft.restored_from:
+            self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
+        self.persisted = max(self.persisted, draft.persisted)
+        for job, note in draft.pruned:
+            if self.format >= WHOLE_ARCHIVE_FORMAT:
+                self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
+            self._remove_job(job)
+            self.pruned_total += 1
+            if note is not None:
+                self.pruned[note.token] = note
+        if self.storage.place != MASTERS:  # there, events leave with their job
+            _trim(self.events, lambda record: record.events[-1].revision <= self.persisted)
+        _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
+        _trim(self.pruned, lambda note: self.now_ms - note.pruned_at_ms > self.limits.submit_window_ms)
+
+    def rebuild_indexes(self) -> None:
+        """Compute all indexes from the tables, after these were replaced."""
+        self._clear_indexes()
+        self.job_ids = dict(sorted((job.uid, job.id) for job in self.jobs.values()))
+        for key, group in self.groups.items():
+            self._index_group(key, group)
+        self.schedule_of = {uid: name for name, one in self.schedules.items() for uid in one.runs}
+        self.finished = {job.uid: None for job in self.jobs.values() if job.ended_at_ms}
+        in_order = [self.jobs[job_id] for job_id in self.job_ids.values()]
+        self.framework = {job.uid: None for job in in_order if job.spec.framework and not job.ended_at_ms}
+        for executor in self.executors.values():
+            if executor.alive:
+                self.names[executor.name] = executor.uid
+            else:
+                self.dead[executor.uid] = None
+        for id, placement in self.placements.items():
+            self.on_executor.setdefault(placement.executor, {})[id] = None
+            self.of_job.setdefault(placement.uid, {})[id] = None
+            self._count_tasks(placement, placement.left.bit_count(), placement.blocked.bit_count())
+        self.due = {key: _heap(rows) for key, rows in self.retries.items()}
+        for key, rows in self.retries.items():
+            if lost := {index: None for index, retry in rows.items() if retry.lost_on}:
+                self.lost[key] = lost
+        for heap in self.due.values():
+            for due_at_ms, _ in heap:
+                self._set_alarm(due_at_ms)
+        self.deadlines = [(at_ms, job.uid) for job in self.jobs.values() for at_ms in _deadlines(job)]
+        heapify(self.deadlines)
+        self.fires = sorted(time for one in self.schedules.values() if (time := _fire_time(one)) is not None)
+        self.closing = {job.uid: None for job in self.jobs.values() if job.closed and job.uid in self.of_job}
+        for job in in_order:
+            self._index_state(job)
+            self._count_job(job, _is_active(job))
+            self._add_spec(job)
+            if job.spec.durable:
+                self._count_spec(job, self.steps.of(job.uid).size_bytes)
+                self._index_orphans(job)
+        for schedule in self.schedules.values():
+            self._count_spec(schedule, schedule.spec_bytes)
+        self.story_chars = sum(story.chars for story in self.stories.values())
+        for group in self.groups.values():
+            self._update_usage(group, None)
+            self._update_queue(group)
+
+
+_Key = TypeVar("_Key", int, str, GroupKey)
+
+
+def _trim(table: dict[_Key, Any], is_old: Callable[[Any], bool]) -> None:
+    """Delete old records from the beginning of a table."""
+    for key, _ in list(takewhile(lambda item: is_old(item[1]), islice(table.items(), TRIM_MAX))):
+        del table[key]
+
+
+def _remove(index: dict[_Key, dict[int, None]], key: _Key, id: int) -> None:
+    ids = index[key]
+    del ids[id]
+    if not ids:
+        del index[key]
+
+
+def _is_active(job: Job | None) -> bool:
+    return job is not None and not job.ended_at_ms
+
+
+def _fire_time(schedule: Schedule) -> tuple[Millis, str] | None:
+    return (schedule.next_at_ms, schedule.name) if schedule.next_at_ms and not schedule.paused else None
+
+
+def _deadlines(job: Job) -> list[Millis]:
+    return [at_ms for at_ms in (job.deadline_at_ms, job.queue_deadline_at_ms) if at_ms]
+
+
+def _constrained(spec: GroupSpec) -> bool:
+    return bool(spec.resources or spec.placement.max_per_executor)
+
+
+def _valid(rows: dict[int, Retry], entry: tuple[Millis, int]) -> bool:
+    row = rows.get(entry[1])
+    return row is not None and row.due_at_ms == entry[0]
+
+
+def _heap(rows: dict[int, Retry]) -> list[tuple[Millis, int]]:
+    heap = [(row.due_at_ms, row.index) for row in rows.values()]
+    heapify(heap)
+    return heap

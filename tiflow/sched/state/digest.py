@@ -1,0 +1,42 @@
+"""A digest of all applied commands, which masters use to compare their states.
+
+The digest of a command includes the previous digest, so a difference stays visible until the state is replaced. It is
+computed from numbers that the handlers changed, not from the encoded state, which may differ between releases. The
+choice of these numbers is part of the format.
+"""
+
+from zlib import crc32
+
+from msgspec import msgpack
+
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.draft import Draft
+
+_encode = msgpack.Encoder().encode
+
+
+def next_digest(state: State, draft: Draft | None) -> int:
+    """Return the digest after a command. `draft`: its changes, already committed; None: it was rejected."""
+    if draft is None:
+        return crc32(b"refused", state.digest)
+    numbers: list[int] = [
+        state.revision,
+        state.next_placement,
+        state.spec_bytes,
+        state.story_chars,
+        len(state.jobs),
+        len(state.placements),
+        len(state.retries),
+        len(state.results),
+    ]
+    for job in draft.jobs.values():
+        numbers += (job.uid, job.started_at_ms, job.ended_at_ms, job.result_rows, job.retries, job.paused)
+    for group in draft.groups.values():
+        numbers += (group.uid, group.position, group.cursor, group.running, group.blocked, group.attempts)
+        numbers += (group.succeeded, group.failed, group.revoked, group.held, group.was_skipped)
+    for executor in draft.executors.values():
+        numbers += (executor.incarnation, executor.alive)
+    numbers += draft.orders.values()
+    if draft.checkpoints or draft.archived:
+        numbers += (state.checkpoints.count, state.checkpoints.inline_bytes, state.archived)
+    return crc32(_encode(numbers), state.digest)

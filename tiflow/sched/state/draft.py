@@ -1,0 +1,235 @@
+"""The changes of a command. Handlers write to a `Draft`, and `State.commit` writes the draft to the state."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeAlias, cast
+
+from msgspec import Struct
+
+from tiflow.sched.state.checkpoint_table import CheckpointChange
+from tiflow.sched.state.commands import UnarchiveJob
+from tiflow.sched.state.commit import State
+from tiflow.sched.state.model import (
+    ArchivedJob,
+    Drain,
+    Ended,
+    Executor,
+    Failures,
+    Group,
+    Job,
+    JobEvents,
+    Placement,
+    Project,
+    Pruned,
+    ResultRow,
+    Retry,
+    Saved,
+    Schedule,
+    Signal,
+    Submission,
+)
+from tiflow.sched.state.result_table import RowKey
+from tiflow.sched.state.tables import ChunkKey, GroupKey
+from tiflow.spec.record import Record
+from tiflow.spec.steps import Step as JobStep
+
+_NOTHING = Ended()
+#: fields of `TaskStep`: kind, group, attempt, uid of the executor (instead of its name), reason, again
+StepDetails: TypeAlias = tuple[str, str, int, str, str, bool]
+
+
+class Step(Struct):
+    """An event of tasks [start, stop) of a job, which becomes a `TaskStep`."""
+
+    uid: int
+    details: StepDetails
+    start: int
+    stop: int
+
+
+class ArchiveChange(Struct, frozen=True):
+    """What is added to the archive of the masters for a job, or its deletion. Other threads may read it."""
+
+    uid: int
+    job: State | None = None  #: see `prune.archive_of`
+    events: JobEvents | None = None
+    checkpoints: tuple[Saved, ...] = ()
+    imported: bytes = b""  #: see `ImportJobs`
+    deleted: bool = False
+
+
+class Draft:
+    """The changes of a command. Reads include the changes so far; the state does not change before
+    `State.commit`."""
+
+    __slots__ = (
+        "access",
+        "archived",
+        "checkpoints",
+        "closed",
+        "deleted_archived",
+        "deleted_jobs",
+        "drains",
+        "dropped",
+        "ended",
+        "events",
+        "executors",
+        "failures",
+        "files_from",
+        "format",
+        "groups",
+        "histories",
+        "hold",
+        "job_steps",
+        "jobs",
+        "limits",
+        "marks",
+        "needs",
+        "next_placement",
+        "orders",
+        "persisted",
+        "placements",
+        "projects",
+        "pruned",
+        "restored_from",
+        "results",
+        "retried",
+        "retries",
+        "revision",
+        "schedules",
+        "signals",
+        "state",
+        "steps",
+        "storage",
+        "submission",
+        "touched",
+        "unarchived",
+        "unarchiving",
+    )
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self.format, self.limits, self.marks = state.format, state.limits, state.marks
+        self.histories = state.histories
+        self.hold, self.access = state.hold, state.access
+        self.next_placement = state.next_placement
+        self.jobs: dict[str, Job] = {}
+        self.groups: dict[GroupKey, Group] = {}
+        self.placements: dict[int, Placement | None] = {}  #: None: it has ended
+        self.ended: dict[ChunkKey, Ended] = {}
+        self.retries: dict[ChunkKey, Retry | None] = {}  #: the third part of the key is the index
+        self.results: dict[RowKey, ResultRow | None] = {}  #: None: it is deleted
+        self.executors: dict[str, Executor] = {}
+        self.failures: dict[str, Failures] = {}
+        self.drains: dict[str, Drain | None] = {}  #: None: the drain has ended
+        self.projects: dict[str, Project | None] = {}  #: None: it is deleted
+        self.schedules: dict[str, Schedule | None] = {}  #: None: it is deleted
+        self.closed: list[GroupKey] = []  #: groups whose retries are deleted
+        self.deleted_jobs: list[Job] = []
+        self.deleted_archived: tuple[ArchivedJob, ...] = ()
+        self.retried = 0  #: uid of a job whose failed result rows are all deleted
+        self.submission: Submission | None = None
+        self.unarchiving = state.unarchiving
+        self.unarchived: tuple[UnarchiveJob, ...] = ()  #: all parts of a job that returns from the archive
+        self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
+        self.events: dict[int, JobEvents] = {}
+        self.steps: list[Step] = []
+        self.job_steps: dict[
+            tuple[int, int], JobStep | None
+        ] = {}  #: of durable jobs, by uid and number; None: deleted
+        self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
+        self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
+        self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
+        self.pruned: list[tuple[Job, Pruned | None]] = []  #: jobs that are only in the database from now on
+        self.storage, self.files_from = state.storage, state.files_from
+        self.archived: list[ArchiveChange] = []
+        self.checkpoints: list[CheckpointChange] = []
+        self.persisted = 0  #: new value of `State.persisted`; 0: unchanged
+        self.restored_from = ""  #: new value of `State.restored_from`; "": unchanged
+        self.revision = 0  #: new revision, if higher than that of the state
+        self.touched: dict[int, None] = {}  #: uids of jobs that this command may have ended, see `settle`
+
+    def records(self) -> Iterator[Record]:
+        """Yield all records that are written."""
+        for table in (
+            self.jobs,
+            self.groups,
+            self.placements,
+            self.ended,
+            self.retries,
+            self.results,
+            self.executors,
+            self.failures,
+            self.drains,
+            self.projects,
+            self.schedules,
+            self.events,
+        ):
+            yield from (record for record in cast(dict[Any, Record | None], table).values() if record is not None)
+
+    def changed_jobs(self) -> Iterator[int]:
+        """Yield the uids of the jobs that are written or removed, or whose groups or steps are."""
+        for job in (*self.jobs.values(), *self.deleted_jobs):
+            yield job.uid
+        for job, _ in self.pruned:
+            yield job.uid
+        for uid, _name in self.groups:
+            yield uid
+        yield from self.orders
+
+    def add_steps(self, uid: int, tasks: Iterable[tuple[int, int]], details: StepDetails) -> None:
+        """Add an event of these ranges of tasks to the story of a job."""
+        steps = self.steps
+        for start, stop in tasks:
+            if steps and (last := steps[-1]).stop == start and last.details == details and last.uid == uid:
+                last.stop = stop
+            else:
+                steps.append(Step(uid, details, start, stop))
+
+    def groups_of(self, job: Job) -> list[Group]:
+        """Return the groups of a job with the changes so far, without deleted ones."""
+        if job.uid not in self.state.group_names:  # a new job
+            return [group for (uid, _), group in self.groups.items() if uid == job.uid]
+        found = [self.groups.get((job.uid, group.name), group) for group in self.state.groups_of(job)]
+        if not self.dropped:
+            return found
+        return [group for group in found if (job.uid, group.name) not in self.dropped]
+
+    def job(self, uid: int) -> Job | None:
+        job_id = self.state.job_ids.get(uid)
+        if job_id is None:
+            return next((job for job in self.jobs.values() if job.uid == uid), None)  # a new job
+        return self.jobs.get(job_id) or self.state.jobs[job_id]
+
+    def group(self, key: GroupKey) -> Group | None:
+        return self.groups.get(key) or self.state.groups.get(key)
+
+    def placement(self, id: int) -> Placement | None:
+        return self.placements[id] if id in self.placements else self.state.placements.get(id)
+
+    def retry(self, key: GroupKey, index: int) -> Retry | None:
+        full_key = (*key, index)
+        if full_key in self.retries:
+            return self.retries[full_key]
+        return self.state.retries.get(key, {}).get(index)
+
+    def chunk(self, key: ChunkKey) -> Ended:
+        return self.ended.get(key) or self.state.ended.get(key) or _NOTHING
+
+    def step(self, uid: int, number: int) -> JobStep | None:
+        if (uid, number) in self.job_steps:
+            return self.job_steps[uid, number]
+        return self.state.steps.of(uid).steps.get(number)
+
+    def write_step(self, uid: int, step: JobStep) -> None:
+        self.job_steps[uid, step.spec.number] = step
+        if step.needed:
+            self.needs.setdefault((uid, step.needed), set()).add(step.spec.number)
+
+    def next_order(self, uid: int) -> int:
+        """Return a new `Step.order`."""
+        order = self.orders[uid] = 1 + (self.orders.get(uid) or self.state.steps.of(uid).order)
+        return order
+
+    def needed_by(self, uid: int, number: int) -> set[int]:
+        """Return the steps whose tasks wait for a step, and perhaps some that no longer do."""
+        return self.state.steps.of(uid).needed_by.get(number, set()) | self.needs.get((uid, number), set())

@@ -1,0 +1,692 @@
+"""The records of the replicated state: jobs, groups of tasks, placements, executors.
+
+Records are frozen values: they are compared by content and replaced, never edited. The `mod_revision` of a record
+is the revision of the command that wrote it last, as in etcd, so "what changed since revision r" is a filter.
+
+A million tasks are not a million objects. A `Group` (a task array) has a cursor: tasks at and after it were never
+placed. `Ended` rows hold bit sets of ended tasks, 4,096 tasks each; `Retry` rows hold ranges of tasks that wait to
+be placed again; `Placement` rows hold ranges of tasks that are placed on an executor, whether they have started or
+not. Cost depends on the number of live tasks, not on the total.
+
+Bit sets are ints: bit i is the i-th task of the record's range.
+"""
+
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import Annotated, ClassVar, TypeAlias
+
+from msgspec import field
+
+from tiflow.spec.model import GroupSpec, JobSpec, Millis
+from tiflow.spec.record import Record, Since
+
+ENTRY_BYTES_MAX = 8 << 20
+SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
+APART_MS = 10_000  #: how long a lost task waits for an executor other than those that it was lost on
+EXECUTORS_MAX = 10_000  #: alive at the same time
+SLOTS_MAX = 10_000  #: per executor
+LABELS_MAX = 64  #: per executor
+ADDRESS_CHARS_MAX = 300
+CHUNK_TASKS = 4_096  #: tasks per `Ended` row
+WEIGHT_MAX = 1_000
+QUOTA_MAX = 1_000_000_000
+SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
+SCHEDULE_SPEC_BYTES_MAX = 256 << 10
+SCHEDULE_KEEP_MAX = 100  #: number of ended runs that a schedule keeps
+#: from this format on, an archived job is complete, keeps its id, and can return to the state
+WHOLE_ARCHIVE_FORMAT = 4
+FAILED_STARTS_FORMAT = 5  #: from this format on, failed starts are judged by group and by project
+ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
+
+
+class JobState(StrEnum):
+    CREATED = "Created"  #: no task has been placed yet
+    RUNNING = "Running"
+    PAUSING = "Pausing"  #: no more tasks are placed; some are still running
+    PAUSED = "Paused"  #: no task is running
+    CANCELING = "Canceling"  #: canceled, or failed early; some tasks are still running
+    CANCELED = "Canceled"
+    FINISHED = "Finished"  #: all tasks succeeded, or were skipped; for a framework job: its job master succeeded
+    FAILED = "Failed"  #: all tasks ended and at least one failed, or the job exceeded one of its limits
+
+
+class TaskState(StrEnum):
+    WAITING = "waiting"  #: for its first attempt or for a retry
+    PLACED = "placed"  #: assigned to an executor, which has not reported that it started
+    RUNNING = "running"  #: the executor has reported that it started
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CANCELED = "canceled"
+    SKIPPED = "skipped"  #: the groups before it did not end as required
+
+
+#: Allowed state changes of a job by one command. Tests check them for each command; docs/life-cycle.md draws them.
+JOB_TRANSITIONS: dict[JobState, frozenset[JobState]] = {
+    JobState.CREATED: frozenset(
+        {JobState.RUNNING, JobState.PAUSED, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
+    ),
+    JobState.RUNNING: frozenset(
+        {
+            JobState.PAUSING,
+            JobState.PAUSED,
+            JobState.CANCELING,
+            JobState.CANCELED,
+            JobState.FINISHED,
+            JobState.FAILED,
+        }
+    ),
+    JobState.PAUSING: frozenset(
+        {JobState.PAUSED, JobState.RUNNING, JobState.CANCELING, JobState.FINISHED, JobState.FAILED}
+    ),
+    JobState.PAUSED: frozenset(
+        {JobState.CREATED, JobState.RUNNING, JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
+    ),
+    JobState.CANCELING: frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED}),
+    # a job that has ended runs again when it is retried, or when a result was lost with its executor
+    JobState.CANCELED: frozenset({JobState.CREATED, JobState.RUNNING}),
+    JobState.FINISHED: frozenset({JobState.CREATED, JobState.RUNNING, JobState.FAILED}),
+    JobState.FAILED: frozenset({JobState.CREATED, JobState.RUNNING}),
+}
+#: Allowed state changes of a task.
+TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
+    TaskState.WAITING: frozenset({TaskState.PLACED, TaskState.CANCELED, TaskState.SKIPPED}),
+    TaskState.PLACED: frozenset(
+        {TaskState.RUNNING, TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}
+    ),
+    TaskState.RUNNING: frozenset({TaskState.WAITING, TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED}),
+    TaskState.SUCCEEDED: frozenset({TaskState.WAITING, TaskState.FAILED}),  # its result was lost with its executor
+    TaskState.FAILED: frozenset({TaskState.WAITING}),  # its job is retried
+    TaskState.CANCELED: frozenset({TaskState.WAITING}),
+    TaskState.SKIPPED: frozenset({TaskState.WAITING}),
+}
+JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED})
+
+
+class FollowUp(Record, frozen=True):
+    """A reference to the job that `on_failure` or `on_success` has started."""
+
+    since: ClassVar[int] = 5
+
+    cause: str  #: see `Cause.state`
+    id: str = ""
+    uid: int = 0
+    refusal: str = ""  #: why no job was started
+
+
+class Job(Record, frozen=True):
+    """A submitted job. Its state and counters are computed from its groups (`job_state`, `progress`).
+
+    Times are the leader's wall clock, for display; durations are measured in log time (`State.now_ms`).
+    """
+
+    id: str
+    uid: int  #: revision of its SubmitJob; a follow-up gets a revision of its own
+    spec: JobSpec
+    token: str  #: generated by the client; submitting again with the same token returns the same job
+    submitted_at_ms: Millis
+    started_at_ms: Millis = 0  #: time of the first placement; 0: none yet
+    ended_at_ms: Millis = 0  #: 0: has not ended
+    cancel_requested: bool = False
+    result_rows: int = 0  #: rows (uid, 0) … (uid, result_rows - 1) of State.results exist
+    mod_revision: int = 0
+    paused: bool = False  #: whether no tasks are placed; always False when the job has ended
+    failure: str = ""  #: why the job failed before all its tasks had ended; "": it did not
+    retries: int = 0  #: used part of `spec.retries_max`; not counted if that is not set
+    deadline_at_ms: Millis = 0  #: log time at which the job fails; 0: never, or it has ended
+    queue_deadline_at_ms: Millis = 0  #: log time at which it fails if no task was placed; 0: never, or one was
+    sealed: bool = False  #: whether an open job accepts no more groups
+    added: int = 0  #: number of groups that were ever added to an open job, including dropped ones
+    added_bytes: int = 0  #: size of the specs of the added groups, without dropped ones
+    dropped: int = 0  #: number of tasks in dropped groups, which had ended
+    dropped_failed: int = 0  #: number of these that failed
+    dropped_canceled: int = 0  #: number of these that were canceled
+    done: bool = False  #: whether the job master of a framework job has succeeded; workers that still run are stopped
+    asked_attempt: int = 0  #: the attempt of the job master that `settled` refers to
+    settled: int = 0  #: requests of the job master with a lower number were answered; repeats of them are ignored
+    retry_token: str = ""  #: token of the newest RetryTasks
+    failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
+    spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
+    #: uid of the job with whose checkpoints this one starts; 0: none
+    from_uid: Annotated[int, Since(2)] = 0
+    #: placements of the job master with a lower id were made before the newest UpdateJob
+    outdated_below: Annotated[int, Since(2)] = 0
+    #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
+    #: repeat: they fence messages, checkpoints and writes to other systems
+    removed_attempt: Annotated[int, Since(2)] = 0
+    unarchived: Annotated[bool, Since(4)] = False  #: whether the archive has an older version
+    #: whether it had the checkpoints of `from_uid` when it was archived, for archives that lack the fence
+    has_inherited: Annotated[bool, Since(4)] = False
+    follow_up: Annotated[FollowUp | None, Since(5)] = None  #: the newest one since it was submitted or retried
+    parent: Annotated[tuple[int, int] | None, Since(5)] = None  #: uid of the durable job and its step that this is
+
+    @property
+    def takes_groups(self) -> bool:
+        return self.spec.open and not self.sealed and not self.closed
+
+    @property
+    def closed(self) -> bool:
+        """Whether no further tasks are placed: the job was canceled, has failed, or is done."""
+        return self.cancel_requested or bool(self.failure) or self.done
+
+
+class Group(Record, frozen=True):
+    """The progress of a group of tasks.
+
+    Invariants: 0 <= cursor <= count. Tasks at and after `cursor` were never placed. Of the tasks before it, `running`
+    are in placements, `succeeded` and `failed` have ended, and the others are in `Retry` rows or were canceled.
+    The cursor of a skipped group is 0.
+    """
+
+    uid: int  #: uid of the job
+    name: str
+    position: int  #: index of its spec in `job.spec.groups`, unless `spec` is set
+    count: int  #: number of tasks
+    cursor: int = 0
+    running: int = 0  #: tasks in placements, whether they have started or not
+    succeeded: int = 0
+    failed: int = 0
+    closed: bool = False  #: whether the job is closed (`Job.closed`): tasks that wait are canceled
+    mod_revision: int = 0
+    held: bool = False  #: whether the group waits for groups named in `after`; none of its tasks is placed
+    was_skipped: bool = False  #: whether no task runs, because a group named in `after` did not end as required
+    cpu_us: int = 0  #: CPU time of all ended attempts
+    memory_bytes: int = 0  #: highest resident memory of an ended attempt
+    spec: GroupSpec | None = None  #: set if the group was added to an open job
+    revoked: int = 0  #: tasks that were canceled individually (CancelTasks), before or after the cursor
+    blocked: int = 0  #: running tasks that wait for other jobs, see Placement
+    attempts: int = 0  #: highest attempt number of a task that was placed
+    spec_bytes: int = 0  #: size of `spec`
+    #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
+    steps: Annotated[tuple[int, ...], Since(5)] = ()
+    awaits: Annotated[int, Since(5)] = 0  #: the step for which the job master of a durable job is held, or ANY
+
+    @property
+    def waiting(self) -> int:
+        """Number of tasks that wait for their first attempt, for a retry, or for other groups."""
+        if self.closed or self.was_skipped:
+            return 0
+        return self.count - self.succeeded - self.failed - self.running - self.revoked
+
+    @property
+    def queued(self) -> int:
+        """Like `waiting`, without the job master of a suspended durable job, which asks nothing of the cluster."""
+        return 0 if self.awaits else self.waiting
+
+    @property
+    def canceled(self) -> int:
+        if self.closed and not self.was_skipped:
+            return self.count - self.succeeded - self.failed - self.running
+        return self.revoked
+
+    @property
+    def skipped(self) -> int:
+        return self.count - self.revoked if self.was_skipped else 0
+
+    @property
+    def fresh(self) -> int:
+        """Number of tasks after the cursor, which were never placed; revoked ones are included."""
+        return 0 if self.closed or self.was_skipped else self.count - self.cursor
+
+    @property
+    def ended(self) -> bool:
+        """Whether all tasks have ended. An empty group has ended as soon as it is not held."""
+        return not (self.held or self.running or self.waiting)
+
+
+class Ended(Record, frozen=True):
+    """The ended tasks among [n * CHUNK_TASKS, (n + 1) * CHUNK_TASKS) of a group, by outcome. The bit sets are
+    disjoint."""
+
+    succeeded: int = 0
+    failed: int = 0
+    revoked: int = 0
+
+
+class Placement(Record, frozen=True):
+    """Tasks [start, stop) of a group that are placed on an executor, all with the same attempt number. The row is
+    deleted when the last of them has ended.
+
+    Invariants: `started` is a subset of `left`, and `left` is not empty.
+    """
+
+    id: int
+    uid: int  #: uid of the job
+    job_id: str
+    group: str
+    start: int
+    stop: int
+    attempt: int
+    executor: str  #: uid of the executor
+    incarnation: int
+    left: int  #: bit set of the tasks that have not ended; bit i is task start + i
+    started: int = 0  #: bit set of the tasks that the executor has started
+    failures: int = 0  #: number of earlier attempts that failed; the same for all tasks of the placement
+    lost_on: tuple[str, ...] = ()  #: see Retry; the same for all tasks of the placement
+    placed_at_ms: Millis = 0
+    revoked: int = 0  #: bit set, a subset of `left`: tasks that are being canceled (CancelTasks)
+    blocked: int = 0  #: bit set, a subset of `left`: tasks that wait for other jobs and hold no slot (BlockTasks)
+
+    def has(self, index: int) -> bool:
+        """Whether this is one of its tasks, and has not ended."""
+        return self.start <= index < self.stop and bool(self.left >> (index - self.start) & 1)
+
+    @property
+    def suspect(self) -> bool:
+        """See `Retry.suspect`."""
+        return len(self.lost_on) >= SUSPECT_LOSSES
+
+
+class Retry(Record, frozen=True):
+    """Tasks [index, stop) of a group that wait to be placed again."""
+
+    index: int
+    attempt: int  #: number of the next attempt
+    due_at_ms: Millis  #: log time at which they may be placed
+    failures: int = 0  #: number of earlier attempts that failed
+    lost_on: tuple[str, ...] = ()  #: uid of the executor of each attempt that was lost
+    stop: int = 0
+
+    @property
+    def suspect(self) -> bool:
+        """Whether these tasks may be the cause of their executors' crashes."""
+        return len(self.lost_on) >= SUSPECT_LOSSES
+
+    def apart(self, now_ms: Millis) -> bool:
+        """Whether these tasks avoid the executors that they were lost on, and suspects avoid each other."""
+        return bool(self.lost_on) and now_ms < self.due_at_ms + APART_MS
+
+
+class Project(Record, frozen=True):
+    """Jobs that share quotas and a weight. A quota of 0 means unlimited."""
+
+    name: str
+    slots_max: int = 0  #: tasks that run at the same time; others wait
+    tasks_max: int = 0  #: waiting tasks, including those of a new job; a submission beyond it is rejected
+    jobs_max: int = 0  #: jobs that have not ended; a submission beyond it is rejected
+    weight: int = 1  #: share of the slots, relative to other projects
+    mod_revision: int = 0
+    #: needed blobs, without copies; the leader enforces it. 0: `data.quota` of the masters
+    data_bytes_max: Annotated[int, Since(5)] = 0
+
+
+class ArchivedJob(Record, frozen=True):
+    """A short description of a job in the archive."""
+
+    since: ClassVar[int] = 4
+
+    id: str
+    uid: int
+    state: str  #: "": it was archived before format 4, and is not counted
+    submitted_at_ms: Millis = 0
+    ended_at_ms: Millis = 0
+
+
+class Schedule(Record, frozen=True):
+    """A job that is started periodically. Its times are wall clock times that the leader computed: the state machine
+    does not interpret cron lines or time zones."""
+
+    name: str
+    uid: int  #: revision of its PutSchedule
+    spec: JobSpec  #: spec of its runs, except the id
+    cron: str
+    timezone: str
+    token: str  #: generated by the client; the same token returns the same schedule
+    overlap: str  #: what to do if the last run has not ended: skip (the new one), allow, replace (cancel the old one)
+    missed: str  #: for times at which there was no leader: skip, run-once (one run for all of them)
+    keep: int  #: number of ended runs that are kept; the oldest is deleted when a new one starts
+    next_at_ms: Millis  #: time of the next run; 0: none
+    created_at_ms: Millis
+    paused: bool = False
+    last_at_ms: Millis = 0  #: time of the last run that was due; 0: none yet
+    note: str = ""  #: outcome of that run
+    runs: tuple[int, ...] = ()  #: uids of the newest runs, oldest first; some may be deleted
+    mod_revision: int = 0
+    spec_bytes: int = 0
+    #: sorted periods [start, stop) whose times have had their run. The times between them were missed, and can still
+    #: run if the clock returns there. (): unknown, because the schedule is from format 1
+    handled_ms: Annotated[tuple[tuple[Millis, Millis], ...], Since(2)] = ()
+    archived_runs: Annotated[tuple[ArchivedJob, ...], Since(4)] = ()  #: those of `runs` that were archived
+    follow_up: Annotated[FollowUp | None, Since(5)] = None  #: the newest one for a run that could not start
+
+
+class Deleted(Record, frozen=True):
+    """A note that a job was deleted, for copies of the jobs outside the state."""
+
+    job_id: str
+    uid: int
+    mod_revision: int = 0
+
+
+class Executor(Record, frozen=True):
+    """A process that runs tasks. Each registration is a new incarnation."""
+
+    uid: str  #: drawn once and kept in the data directory of the executor
+    name: str
+    address: str  #: host:port of its gRPC server (results, logs)
+    slots: int
+    incarnation: int  #: revision of its RegisterExecutor
+    labels: dict[str, str] = field(default_factory=dict)
+    version: str = ""
+    registered_at_ms: Millis = 0
+    alive: bool = True  #: whether its lease is valid and it has not shut down; a new registration sets it again
+    ended_at_ms: Millis = 0  #: when `alive` became False
+    mod_revision: int = 0
+    boot_id: str = ""  #: generated by the process when it starts
+    #: resources that its running tasks may use together; cpu and memory are unlimited if missing
+    capacity: dict[str, int] = field(default_factory=dict)
+    location: Annotated[str, Since(2)] = ""  #: see `RegisterExecutor`
+
+
+class AccessToken(Record, frozen=True):
+    """A token of a person or a program, without its secret. Times are wall clock; 0 means never."""
+
+    id: str
+    digest: bytes  #: SHA-256 of the secret
+    name: str
+    role: str
+    projects: tuple[str, ...] = ()  #: (): all
+    by: str = ""
+    created_at_ms: Millis = 0
+    expires_at_ms: Millis = 0
+    revoked_at_ms: Millis = 0
+    used_by: bytes = b""  #: digest of the key of the executor that has joined with it
+    is_in_file: bool = False  #: whether a master reads it from a file, and accepts it unless it is revoked
+
+
+class Secret(Record, frozen=True):
+    """A secret of jobs. Its key is not a part of the state."""
+
+    name: str  #: PROJECT/NAME
+    key_id: str
+    sealed: bytes  #: the nonce, and the value in AES-256-GCM
+    by: str = ""
+    changed_at_ms: Millis = 0
+
+
+class JoinedExecutor(Record, frozen=True):
+    """An executor that has joined without a token."""
+
+    name: str
+    host: str  #: from which it called
+    key_digest: bytes  #: SHA-256 of its public key
+
+
+class OpenJoin(Record, frozen=True):
+    """The time in which a new cluster can be joined without a token.
+
+    It ends by whichever clock comes first: the wall clock also runs while all masters are down, and log time cannot
+    be set back. Once `closed` is set, no command clears it.
+    """
+
+    until_ms: Millis = 0  #: wall clock; 0: joining was closed before it had opened
+    log_until_ms: Millis = 0  #: log time
+    closed: str = ""  #: why joining was closed; "": it was not
+    masters: tuple[str, ...] = ()  #: addresses of the masters that have joined without a token
+    executors: tuple[JoinedExecutor, ...] = ()
+
+    def has_expired(self, wall_ms: Millis, log_ms: Millis) -> bool:
+        return wall_ms >= self.until_ms or log_ms >= self.log_until_ms
+
+
+class Access(Record, frozen=True):
+    """What the masters need to authenticate callers, and the secrets of jobs."""
+
+    tokens: tuple[AccessToken, ...] = ()
+    #: certificates with this name are refused if they are not newer. NAME/ID: this token cannot join as NAME
+    revoked_names: dict[str, Millis] = {}
+    revoked_revision: int = 0  #: of the last command that took rights away
+    is_required: bool = False  #: see `RequireAuth`
+    secrets: dict[str, Secret] = {}  #: by name
+    open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
+
+    def token(self, id: str) -> AccessToken | None:
+        return next((one for one in self.tokens if one.id == id), None)
+
+
+NO_ACCESS = Access()
+
+
+class Failures(Record, frozen=True):
+    """Recent failures of the executors with this name, across uids and incarnations."""
+
+    name: str
+    count: int = 0
+    reason: str = ""  #: reason of the newest failure
+    at_ms: Millis = 0  #: log time of the newest failure
+    excluded_until_ms: Millis = 0  #: log time; no tasks before, unless no other executor can take them; 0: none
+    jobs: tuple[int, ...] = ()  #: uids of jobs whose tasks could not start there since a task last succeeded there
+
+
+class Drain(Record, frozen=True):
+    """Executors with this name get no new tasks, whatever their uid and incarnation, until UndrainExecutor."""
+
+    name: str
+    since_ms: Millis  #: wall clock, for display
+    deadline_at_ms: Millis = 0  #: log time at which tasks that still run there are moved to other executors; 0: never
+    mod_revision: int = 0
+
+
+class Hold(Record, frozen=True):
+    """Executors keep their tasks without a leader, and their leases do not expire."""
+
+    revision: int  #: revision at which it began or was last extended
+    left_ms: Millis  #: time for which a new leader must not expire any lease
+    masters: tuple[str, ...] = ()  #: further addresses at which executors look for masters
+
+
+class ResultRow(Record, frozen=True):
+    """The outcome of tasks [start, stop) of a group. The rows of a job are numbered in order of arrival, so the
+    position of a reader is one number."""
+
+    group: str
+    start: int
+    stop: int
+    attempt: int
+    executor: str  #: uid of the executor
+    incarnation: int
+    outcome: str  #: succeeded or failed
+    results: bytes = b""  #: see commands.TaskEvent.results
+    error: str = ""
+    ended_at_ms: Millis = 0
+    rerun: bytes = b""  #: bit set, little endian, of the tasks that run again because their result was lost
+    cpu_us: int = 0  #: CPU time of the whole range
+    memory_bytes: int = 0  #: highest resident memory of a task
+
+
+class PackedRows(Record, frozen=True):
+    """A block of result rows, see `tiflow.sched.state.result_table`."""
+
+    since: ClassVar[int] = 4
+
+    uid: int  #: uid of the job
+    block: int
+    count: int  #: number of rows
+    groups: tuple[str, ...]
+    data: bytes  #: msgpack of the rows
+    failed: int = 0  #: number of failed rows. With 0, those in `data` were deleted
+    failed_groups: tuple[str, ...] = ()  #: those of `groups` that have no other rows here
+
+
+class Progress(Record, frozen=True):
+    """Number of tasks of a job by state. `total` is the sum of the others."""
+
+    total: int = 0
+    waiting: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    canceled: int = 0
+    skipped: int = 0
+
+
+def progress(groups: Iterable[Group]) -> Progress:
+    """Return the sums over `groups`, which belong to the same job."""
+    total = waiting = running = succeeded = failed = canceled = skipped = 0
+    for group in groups:
+        total += group.count
+        waiting += group.waiting
+        running += group.running
+        succeeded += group.succeeded
+        failed += group.failed
+        canceled += group.canceled
+        skipped += group.skipped
+    return Progress(total, waiting, running, succeeded, failed, canceled, skipped)
+
+
+def job_state(job: Job, groups: Iterable[Group]) -> JobState:
+    """Return the state of a job, which follows from the progress of its groups.
+
+    Args:
+        job: The submission.
+        groups: All of its groups.
+    """
+    if job.takes_groups and not job.paused:  # as below, but without reading up to a thousand groups of a pool
+        return _running_or_created(job, groups)
+    groups = tuple(groups)
+    sums = progress(groups)
+    if job.done:
+        return JobState.RUNNING if sums.running else JobState.FINISHED
+    whole = job.sealed or not job.spec.open
+    if whole and not job.dropped_failed and sums.succeeded == sums.total:
+        return JobState.FINISHED
+    if job.closed:
+        return JobState.CANCELING if sums.running else JobState.FAILED if job.failure else JobState.CANCELED
+    if sums.waiting or sums.running or not whole:
+        if job.paused:
+            return JobState.PAUSING if sums.running else JobState.PAUSED
+        return _running_or_created(job, groups)
+    return JobState.FAILED if sums.failed or job.dropped_failed else JobState.FINISHED
+
+
+def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
+    return JobState.RUNNING if job.dropped or any(group.cursor for group in groups) else JobState.CREATED
+
+
+def group_spec(job: Job, group: Group) -> GroupSpec:
+    """Return the spec of a group of the job."""
+    return group.spec or job.spec.groups[group.position]
+
+
+class JobEvent(Record, frozen=True):
+    """An event in the history of a job."""
+
+    revision: int
+    at_ms: Millis  #: wall clock of the leader
+    #: submitted, warning, started, paused, resumed, canceling, failing, failures, rerun, restored, retried,
+    #: restarted, updated, ended, follow-up
+    kind: str
+    message: str = ""
+    by: str = ""  #: name of the caller whose command caused the event; "": tiflow itself
+
+
+class JobEvents(Record, frozen=True):
+    """The events of a job that may not be in the metadata database yet."""
+
+    uid: int
+    events: tuple[JobEvent, ...]  #: oldest first
+    omitted: int = 0  #: number of older events that were dropped because the limit was reached
+    archived: Annotated[bool, Since(3)] = False  #: whether the archive of the masters has older events
+
+
+class Storage(Record, frozen=True):
+    """Where archived jobs and checkpoints are stored."""
+
+    since: ClassVar[int] = 3
+
+    place: str = ""  #: MASTERS or DATABASE; "": not decided yet, so in the database that the leader's settings name
+    url: str = ""  #: of the database, for masters whose settings name none
+    revision: int = 0  #: of the command that has set this
+
+
+MASTERS, DATABASE = "masters", "database"
+
+
+class Saved(Record, frozen=True):
+    """A checkpoint that the masters store."""
+
+    since: ClassVar[int] = 3
+
+    key: str
+    size: int  #: of the value, in bytes
+    attempt: int  #: that has written it
+    at_ms: Millis  #: wall clock of the leader
+    value: bytes = b""
+    file: str = ""  #: name of the file that has the value, on a majority of the masters; "": it is in `value`
+
+
+class Signal(Record, frozen=True):
+    """A signal to a durable job. It stays when a step has taken its value, so that it is not accepted twice."""
+
+    since: ClassVar[int] = 5
+
+    token: str
+    name: str
+    data: bytes = b""
+    is_taken: bool = False
+
+
+class TaskStep(Record, frozen=True):
+    """An event of tasks [start, stop) of a group. `revision` and `at_ms` of merged steps are those of the first."""
+
+    revision: int
+    at_ms: Millis  #: wall clock of the leader
+    kind: str  #: placed, started, succeeded, failed, lost, released, canceled, result-lost
+    group: str
+    start: int
+    stop: int
+    attempt: int
+    executor: str = ""  #: name of the executor; "": none
+    reason: str = ""
+    again: bool = False  #: whether this attempt has ended and another one follows
+
+
+class Story(Record, frozen=True):
+    """The steps of the tasks of a job, see `tiflow.sched.state.attempt_log`."""
+
+    uid: int
+    blocks: tuple[bytes, ...] = ()  #: older steps, encoded
+    newest: tuple[TaskStep, ...] = ()
+    omitted: int = 0  #: number of even older steps that were dropped because the limit was reached
+    chars: int = 0  #: size of the steps in `blocks` (`story.size`)
+
+
+class Mark(Record, frozen=True):
+    """The digest of the state at a revision, see `tiflow.sched.state.digest`."""
+
+    revision: int
+    digest: int
+
+
+class History(Record, frozen=True):
+    """A period of a cluster, from its creation or from a restore until the next restore.
+
+    A restored cluster assigns uids that the original may have assigned, too. So a job is identified by its uid and
+    the history in which it was submitted. Executors keep their data apart by it (`exec.histories`)."""
+
+    since: ClassVar[int] = 5
+
+    id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
+    after: int = 0  #: its jobs have greater uids than this
+    lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
+
+
+class Submission(Record, frozen=True):
+    """The newest submission of a client, see `tiflow.sched.apply.submissions`."""
+
+    since: ClassVar[int] = 4
+
+    client: str
+    number: int
+    id: str  #: of the job, as is `uid`
+    uid: int
+    at_ms: Millis  #: log time
+
+
+class Pruned(Record, frozen=True):
+    """Before format 4: a job that was archived so recently that its submission may still be repeated."""
+
+    token: str
+    id: str
+    uid: int
+    pruned_at_ms: Millis  #: log time
+    state: str

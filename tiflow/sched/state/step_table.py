@@ -1,0 +1,135 @@
+"""The table of the steps and signals of durable jobs, with its indexes."""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import takewhile
+
+from msgspec import Struct
+from msgspec.structs import force_setattr
+
+from tiflow.sched.state.model import Signal
+from tiflow.spec.model import Blob, JobSpec, Millis
+from tiflow.spec.steps import Step
+
+RECORD_BYTES = 200  #: what a step or a signal counts apart from its data; a part of the format
+
+
+class JobSteps(Struct):
+    """The steps and signals of a job."""
+
+    steps: dict[int, Step] = {}  #: by number, sorted by `order`
+    signals: dict[str, Signal] = {}  #: by token, in order of arrival
+    size_bytes: int = 0
+    open: set[int] = set()  #: numbers of the steps that have not ended
+    needed_by: dict[int, set[int]] = {}  #: the reverse of `Step.needed`
+    blobs: dict[int, Blob] = {}  #: the large outcomes, by number
+
+    @property
+    def order(self) -> int:
+        """That of the newest change."""
+        return next(reversed(self.steps.values())).order if self.steps else 0
+
+    def after(self, order: int) -> list[Step]:
+        """Return the steps that have begun or ended since, oldest first."""
+        if not order:
+            return list(self.steps.values())
+        return list(takewhile(lambda step: step.order > order, reversed(self.steps.values())))[::-1]
+
+    def open_steps(self) -> Iterator[Step]:
+        return (self.steps[number] for number in sorted(self.open))
+
+
+class StepTable(Struct):
+    """Only `State.commit` writes to it. Methods that write return by how many bytes the job has grown."""
+
+    jobs: dict[int, JobSteps] = {}  #: by uid
+    timers: list[tuple[Millis, int, int]] = []  #: sorted (`Step.due_at_ms`, job uid, number)
+
+    def of(self, uid: int) -> JobSteps:
+        """Return the steps of a job, which the caller must not change."""
+        return self.jobs.get(uid) or JobSteps()
+
+    def write(self, uid: int, number: int, step: Step | None) -> int:
+        """Add, replace or (None) delete a step."""
+        job = self.jobs[uid] = self.of(uid)
+        before, old = job.size_bytes, job.steps.get(number)
+        if old is not None:
+            self._unindex(uid, job, old)
+            if step is None or step.order != old.order:
+                del job.steps[number]
+        if step is not None:
+            job.steps[number] = step
+            self._index(uid, job, step)
+        if not (job.steps or job.signals):
+            del self.jobs[uid]
+        return job.size_bytes - before
+
+    def write_signal(self, uid: int, signal: Signal) -> int:
+        job = self.jobs[uid] = self.of(uid)
+        old, job.signals[signal.token] = job.signals.get(signal.token), signal
+        more = len(signal.data) + (RECORD_BYTES if old is None else -len(old.data))
+        job.size_bytes += more
+        return more
+
+    def remove(self, uid: int) -> int:
+        """Delete all that a job has."""
+        if (job := self.jobs.pop(uid, None)) is None:
+            return 0
+        size_bytes = job.size_bytes
+        for step in job.open_steps():
+            self._unindex(uid, job, step)
+        return -size_bytes
+
+    def copy_of(self, uid: int) -> "StepTable":
+        """Return a table with the records of one job, without indexes."""
+        job = self.jobs.get(uid)
+        return StepTable({uid: JobSteps(job.steps.copy(), job.signals.copy())} if job else {})
+
+    def _index(self, uid: int, job: JobSteps, step: Step) -> None:
+        number = step.spec.number
+        job.size_bytes += size_of(step)
+        if step.outcome is None:
+            job.open.add(number)
+        elif isinstance(step.outcome.data, Blob):
+            job.blobs[number] = step.outcome.data
+        if step.needed:
+            job.needed_by.setdefault(step.needed, set()).add(number)
+        if step.due_at_ms is not None:
+            insort(self.timers, (step.due_at_ms, uid, number))
+
+    def _unindex(self, uid: int, job: JobSteps, step: Step) -> None:
+        number = step.spec.number
+        job.size_bytes -= size_of(step)
+        job.open.discard(number)
+        job.blobs.pop(number, None)
+        if step.needed:
+            job.needed_by[step.needed].remove(number)
+            if not job.needed_by[step.needed]:
+                del job.needed_by[step.needed]
+        if step.due_at_ms is not None:
+            del self.timers[bisect_left(self.timers, (step.due_at_ms, uid, number))]
+
+
+def size_of(step: Step) -> int:
+    """Return the approximate size of a step in the log."""
+    outcome = step.outcome
+    data = len(outcome.error) + (len(outcome.data) if isinstance(outcome.data, bytes) else 0) if outcome else 0
+    return RECORD_BYTES + 4 * len(step.spec.needs) + data
+
+
+def share_parts(spec: JobSpec) -> None:
+    """Let a durable job use the objects of a recent one that are equal to its own, above all its code. That halves
+    the memory of a waiting job, and changes no value."""
+    known = _newest_specs(getattr(spec.groups[0].work, "function", ""))
+    pairs = ((spec.groups[0], known[0].groups[0]), (spec, known[0])) if known else ()
+    for own, other in pairs:
+        for name in own.__struct_fields__:
+            if name != "groups" and (value := getattr(other, name)) and getattr(own, name) == value:
+                force_setattr(own, name, value)
+    known[:] = [spec]
+
+
+@lru_cache(maxsize=64)
+def _newest_specs(function: str) -> list[JobSpec]:
+    return []

@@ -1,0 +1,316 @@
+"""The tables of the replicated state, their indexes, and queries. `tiflow.sched.state.commit` writes them.
+
+Tables are dicts of frozen records, in order of insertion. This order is part of the state and preserved by snapshots,
+so iteration is the same on every replica. Indexes are not in snapshots.
+"""
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from typing import Any, Self, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from tiflow.sched.state.archived_jobs import ArchivedJobs
+from tiflow.sched.state.checkpoint_table import CheckpointTable
+from tiflow.sched.state.commands import UnarchiveJob
+from tiflow.sched.state.limits import ClusterLimits
+from tiflow.sched.state.model import (
+    CHUNK_TASKS,
+    JOB_TERMINAL,
+    NO_ACCESS,
+    Deleted,
+    Drain,
+    Ended,
+    Executor,
+    Failures,
+    Group,
+    History,
+    Hold,
+    Job,
+    JobEvents,
+    Mark,
+    Placement,
+    Project,
+    Pruned,
+    Retry,
+    Schedule,
+    Storage,
+    Story,
+    Submission,
+    group_spec,
+)
+from tiflow.sched.state.result_table import ResultTable
+from tiflow.sched.state.step_table import StepTable
+from tiflow.sched.state.summary import Summary
+from tiflow.spec.model import GroupSpec, Millis
+
+GroupKey: TypeAlias = tuple[int, str]  #: job uid, group name
+QueueKey: TypeAlias = tuple[int, str]  #: priority, project
+QUEUE_CHANGES_MAX = 10_000
+ChunkKey: TypeAlias = tuple[int, str, int]  #: job uid, group name, number of the chunk
+
+
+class Usage(Struct):
+    """The jobs and tasks of a project."""
+
+    jobs: int = 0  #: jobs that have not ended
+    waiting: int = 0  #: waiting tasks
+    running: int = 0  #: running tasks that are not blocked
+    follow_ups: int = 0  #: those of `jobs` that count for no quota, so that a dead receiver does not stop new runs
+
+
+class Tables:
+    """The replicated state. Only `State.commit` and `Machine.apply` write to it.
+
+    Attributes:
+        format: Format that all masters support.
+        limits: Current limits of the cluster.
+        hold: The current hold; None: there is none.
+        access: Tokens, revocations and secrets.
+        digest: Digest of all applied commands.
+        marks: Digests at the revisions where the masters compare them, oldest first.
+        revision: Number of applied commands.
+        now_ms: Log time in ms, which never decreases. All durations use it.
+        wall_ms: Wall clock of the leader at the newest entry, for display and schedules.
+        next_placement: Id of the next placement.
+        jobs: By id, in order of last write.
+        executors: By uid, in order of last write.
+        groups, placements, ended, results: By key.
+        retries: By group, then by first index.
+        deleted: By uid, in order of deletion.
+        drains: By name of the executor.
+        failures: Failures of executors, by name, in order of the newest failure.
+        schedules: By name, in order of creation.
+        projects: By name, in order of creation; projects without settings are missing.
+        events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
+        stories: By job uid, in order of the newest step.
+        steps: The steps and signals of durable jobs.
+        pruned: By token, in order of pruning.
+        submissions: By client, in order of submission.
+        submissions_from_ms: Log time from which on no submission was dropped.
+        archived_jobs: Counts and ids of the jobs in the archive.
+        unarchiving: The parts so far of a job that returns from the archive.
+        persisted: Revision up to which the metadata database is complete.
+        storage: Where archived jobs and checkpoints are stored.
+        archived: Number of changes to the archive of the masters (`sched.archive`).
+        checkpoints, files_from: Checkpoints that the masters store (`sched.checkpoints`).
+        pruned_total: Number of jobs that were ever pruned.
+        restored_from: Id of the lost cluster whose jobs were restored here; "": none.
+        restored_at_ms: Log time at which the restore began. Executors of the lost cluster may still hold leases.
+        histories: The oldest first; (): the cluster was never restored.
+    """
+
+    def __init__(self) -> None:
+        self.format = 1
+        self.limits = ClusterLimits()
+        self.hold: Hold | None = None
+        self.access = NO_ACCESS
+        self.digest = 0
+        self.marks: tuple[Mark, ...] = ()
+        self.revision = 0
+        self.now_ms: Millis = 0
+        self.wall_ms: Millis = 0
+        self.next_placement = 1
+        self.jobs: dict[str, Job] = {}
+        self.groups: dict[GroupKey, Group] = {}
+        self.placements: dict[int, Placement] = {}
+        self.ended: dict[ChunkKey, Ended] = {}
+        self.retries: dict[GroupKey, dict[int, Retry]] = {}
+        self.results = ResultTable()
+        self.executors: dict[str, Executor] = {}
+        self.deleted: dict[int, Deleted] = {}
+        self.drains: dict[str, Drain] = {}
+        self.failures: dict[str, Failures] = {}
+        self.schedules: dict[str, Schedule] = {}
+        self.projects: dict[str, Project] = {}
+        self.events: dict[int, JobEvents] = {}
+        self.stories: dict[int, Story] = {}
+        self.steps = StepTable()
+        self.pruned: dict[str, Pruned] = {}
+        self.submissions: dict[str, Submission] = {}
+        self.submissions_from_ms: Millis = 0
+        self.archived_jobs = ArchivedJobs()
+        self.unarchiving: tuple[UnarchiveJob, ...] = ()
+        self.persisted = 0
+        self.storage = Storage()
+        self.archived = 0
+        self.checkpoints = CheckpointTable()
+        self.files_from = ""
+        self.pruned_total = 0
+        self.restored_from = ""
+        self.restored_at_ms: Millis = 0
+        self.histories: tuple[History, ...] = ()
+        self._clear_indexes()
+
+    # ---- queries
+
+    def lineage(self, cluster_id: str) -> tuple[History, ...]:
+        """Return the histories, also of a cluster that was never restored."""
+        return self.histories or (History(self.restored_from or cluster_id),)
+
+    def job_of(self, uid: int) -> Job | None:
+        """Return the job with this uid."""
+        job_id = self.job_ids.get(uid)
+        return None if job_id is None else self.jobs[job_id]
+
+    def groups_of(self, job: Job) -> tuple[Group, ...]:
+        """Return the groups of a job: those of its spec in order, then those that were added."""
+        return tuple(self.groups[job.uid, name] for name in self.group_names.get(job.uid, ()))
+
+    def placements_on(self, executor: str) -> Iterator[Placement]:
+        """Yield the placements on the executor with this uid, oldest first."""
+        return (self.placements[id] for id in self.on_executor.get(executor, ()))
+
+    def placements_of(self, uid: int) -> Iterator[Placement]:
+        """Yield the placements of the job with this uid, oldest first."""
+        return (self.placements[id] for id in self.of_job.get(uid, ()))
+
+    def tasks_per_executor(self, uid: int, group: str) -> dict[str, int]:
+        """Return the number of tasks of a group per executor, by uid. O(placements of the job)."""
+        found: dict[str, int] = {}
+        for placement in self.placements_of(uid):
+            if placement.group == group:
+                found[placement.executor] = found.get(placement.executor, 0) + placement.left.bit_count()
+        return found
+
+    def spec_of(self, group: Group) -> GroupSpec:
+        """Return the spec of a group."""
+        return group_spec(self.jobs[self.job_ids[group.uid]], group)
+
+    def project(self, name: str) -> Project:
+        """Return a project; with default settings if there is none with this name."""
+        return self.projects.get(name) or Project(name)
+
+    def usage_of(self, project: str) -> Usage:
+        """Return the usage of a project, which the caller must not change."""
+        return self.usage.get(project) or Usage()
+
+    def running(self, executor: str) -> int:
+        """Return the number of tasks that are placed on the executor with this uid."""
+        return self.tasks_running.get(executor, 0)
+
+    def active(self, executor: str) -> int:
+        """Return how many of these tasks have a slot or wait for one: all except blocked ones."""
+        return self.tasks_running.get(executor, 0) - self.tasks_blocked.get(executor, 0)
+
+    def excluded_ms(self, executor: Executor, now_ms: Millis) -> Millis:
+        """Return how long the executor is still excluded from placement because it keeps failing; 0: it is not."""
+        failures = self.failures.get(executor.name)
+        return max(0, failures.excluded_until_ms - now_ms) if failures else 0
+
+    def job_revision(self, job: Job) -> int:
+        """Return the revision of the last change to the job or one of its groups."""
+        return max(job.mod_revision, *(group.mod_revision for group in self.groups_of(job)), 0)
+
+    def summaries(self, projects: tuple[str, ...]) -> list[Summary]:
+        """Return the indexes that have the jobs of these projects; (): all."""
+        return [self.summary_of[name] for name in projects if name in self.summary_of] if projects else [self.summary]
+
+    def job_counts(self, projects: tuple[str, ...] = ()) -> dict[str, int]:
+        """Return the number of jobs, with archived ones, in each state that has any, ordered by its name. Archived
+        jobs are not counted by project, so with `projects` the states of ended jobs are missing."""
+        if projects:
+            own = self.summaries(projects)
+            names = sorted({name for one in own for name in one.uids if name not in JOB_TERMINAL})
+            return {name: sum(len(one.uids.get(name, ())) for one in own) for name in names}
+        uids, archived = self.summary.uids, self.archived_jobs.counts
+        return {name: len(uids.get(name, ())) + archived.get(name, 0) for name in sorted({*uids, *archived})}
+
+    def copy_of(self, job: Job, from_row: int = 0) -> Self:
+        """Return a state with only the records of one job, which other threads can read. Result rows before
+        `from_row` may be missing. It has only the indexes that `sched.views` needs."""
+        copy, uid = type(self)(), job.uid
+        copy.format, copy.revision = self.format, job.mod_revision
+        copy.jobs[job.id], copy.job_ids[uid] = job, job.id
+        copy.group_names[uid] = self.group_names.get(uid, {}).copy()
+        for name in copy.group_names[uid]:
+            group = copy.groups[uid, name] = self.groups[uid, name]
+            for chunk in range((group.count - 1) // CHUNK_TASKS + 1):
+                if (ended := self.ended.get((uid, name, chunk))) is not None:
+                    copy.ended[uid, name, chunk] = ended
+            if (uid, name) in self.retries:
+                copy.retries[uid, name] = self.retries[uid, name].copy()
+        if uid in self.of_job:
+            copy.of_job[uid] = self.of_job[uid].copy()
+            copy.placements = {id: self.placements[id] for id in self.of_job[uid]}
+        if uid in self.stories:
+            copy.stories[uid] = self.stories[uid]
+        copy.steps = self.steps.copy_of(uid)
+        copy.results = self.results.copy_of(uid, copy.group_names[uid], from_row)
+        return copy
+
+    def changed_since(self, revision: int, limit: int) -> list[Job | Deleted]:
+        """Return the jobs that were written or deleted after `revision`, in order of `mod_revision`.
+
+        Args:
+            revision: `mod_revision` of the last record that the caller has received.
+            limit: Approximate number of records; those of the same revision are always returned together.
+        """
+        changed: list[Job | Deleted] = [*_newer(self.jobs, revision, limit), *_newer(self.deleted, revision, limit)]
+        changed.sort(key=_mod_revision)
+        stop = min(limit, len(changed))
+        while 0 < stop < len(changed) and changed[stop].mod_revision == changed[stop - 1].mod_revision:
+            stop += 1
+        return changed[:stop]
+
+    # ---- indexes
+
+    def _clear_indexes(self) -> None:
+        # no index contains empty collections or zeros
+        self.job_ids: dict[int, str] = {}  #: job id by uid, in any order
+        self.summary = Summary()
+        self.summary_of: dict[str, Summary] = {}  #: by project; none is empty
+        self.spec_bytes_of: dict[str, int] = {}  #: `spec_bytes` by project; none is 0
+        self.spec_bytes = (
+            0  #: size of the specs of all jobs, of groups that were added to them, of steps and of schedules
+        )
+        self.story_chars = 0  #: size of the older steps of all jobs
+        self.constrained: dict[GroupKey, None] = {}  #: groups whose tasks need more than a free slot
+        self.group_names: dict[int, dict[str, None]] = {}  #: by job uid, in order of creation
+        self.schedule_of: dict[int, str] = {}  #: name of the schedule, by uid of a run
+        self.with_client: dict[int, None] = {}  #: uids of the jobs that have a `client_ttl_ms`, in any order
+        self.finished: dict[int, None] = {}  #: uids of ended jobs, in order of their end
+        self.framework: dict[int, None] = {}  #: uids of framework jobs that have not ended, in order of submission
+        self.names: dict[str, str] = {}  #: uid of the alive executor with this name
+        self.dead: dict[str, None] = {}  #: uids of executors that are not alive, in order of their end
+        self.on_executor: dict[str, dict[int, None]] = {}  #: placement ids by executor uid
+        self.of_job: dict[int, dict[int, None]] = {}  #: placement ids by job uid
+        self.tasks_running: dict[str, int] = {}  #: number of placed tasks by executor uid
+        self.tasks_blocked: dict[str, int] = {}  #: number of these that are blocked
+        #: by executor uid and resource: need of a task → number of running, unblocked tasks with this need
+        self.loads: dict[str, dict[str, dict[int, int]]] = {}
+        self.orphans: set[int] = set()  #: uids of jobs that are not closed, although their parent is
+        self.closing: dict[int, None] = {}  #: uids of closed jobs with running tasks
+        #: by priority and project: sorted uids of the jobs with tasks that can be placed
+        self.queues: dict[int, dict[str, list[int]]] = {}
+        self.usage: dict[str, Usage] = {}  #: by project
+        self.waiting: dict[int, dict[str, None]] = {}  #: by job uid: names of groups with tasks that can be placed
+        #: the last jobs whose groups or retries were written, and their number in all; differs between masters
+        self.queue_changes: deque[tuple[QueueKey, int]] = deque(maxlen=QUEUE_CHANGES_MAX)
+        self.queue_changes_total = 0
+        self.alarms: list[Millis] = []  #: heap of the times after `now_ms` at which retries are due, rounded up
+        self.alarm_set: set[Millis] = set()  #: the same times; never iterated, because the order of a set varies
+        self.deadlines: list[tuple[Millis, int]] = []  #: heap of (at_ms, job uid); any but the first may be stale
+        self.fires: list[tuple[Millis, str]] = []  #: sorted (next_at_ms, name) of the schedules that wait for a time
+        self.due: dict[GroupKey, list[tuple[Millis, int]]] = {}  #: heaps of (due_at_ms, index); some are stale
+        self.lost: dict[GroupKey, dict[int, None]] = {}  #: indexes of the retries with `lost_on`
+
+
+_Changed = TypeVar("_Changed", Job, Deleted)
+
+
+def _newer(table: "dict[Any, _Changed]", revision: int, limit: int) -> "list[_Changed]":
+    """Return the `limit` oldest records after `revision`, and others with the same revision as the last of them."""
+    newer = takewhile(lambda record: record.mod_revision > revision, reversed(table.values()))
+    records = list(islice(newer, limit + 1))[::-1]
+    if len(records) > limit:  # after an outage: copying is much faster than a loop
+        records = list(table.values())
+    start = bisect_right(records, revision, key=_mod_revision)
+    first = records[start : start + limit]
+    return records[start : bisect_right(records, first[-1].mod_revision, key=_mod_revision)] if first else []
+
+
+def _mod_revision(record: Job | Deleted) -> int:
+    return record.mod_revision

@@ -1,0 +1,104 @@
+"""How masters and executors prove who they are on loopback, without TLS: by a key that only their user can read."""
+
+import hmac
+import os
+from functools import cache
+from pathlib import Path
+from typing import Any, Self
+
+from msgspec import Struct
+
+from tiflow.base.values import is_loopback
+from tiflow.errors import FailedPrecondition
+from tiflow.security.files import config_dir, write_file
+from tiflow.security.principal import UNVERIFIED, Principal
+
+MARK = "tiflow-process/"  #: begins the proof in the user agent, the only header that gRPC adds to all calls
+KEY_BYTES = 32
+
+
+class LocalKey(Struct, frozen=True, tag=True):
+    """The credentials of a process without TLS. It has the methods of `Tls` that channels need."""
+
+    path: str
+    kind: str
+    name: str
+
+    @classmethod
+    def load(cls, kind: str, name: str, data_dir: str = "") -> Self:
+        """Create the key of this user if there is none. Raises FailedPrecondition.
+
+        A service without a home gets a key in `data_dir`. Only a cluster that accepts old callers works with that."""
+        path = (config_dir() / "local-key").absolute()
+        try:
+            try:
+                _create(path)
+            except OSError as error:
+                if not data_dir:
+                    raise
+                import structlog
+
+                structlog.get_logger().warning("local_key_not_shared", reason=_unusable(path, error))
+                _create(path := Path(data_dir, "local-key").absolute())
+        except OSError as error:
+            raise FailedPrecondition(_unusable(path, error)) from None
+        return cls(str(path), kind, name)
+
+    def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
+        """The proof is valid for one port, so that a process which takes a free one cannot use it elsewhere."""
+        host, _, port = address.rpartition(":")
+        if not is_loopback(host.strip("[]")):
+            return []
+        claim = f"{self.kind}/{self.name}"
+        return [("grpc.secondary_user_agent", f"{MARK}{claim}/{self._signature(claim, port)}")]
+
+    def identify(self, user_agent: str, ports: tuple[str, ...]) -> Principal:
+        """Return the process that has called one of these ports; UNVERIFIED if its proof is wrong."""
+        claim, _, signature = user_agent.partition(MARK)[2].rpartition("/")
+        if user_agent.isascii() and any(hmac.compare_digest(signature, self._signature(claim, one)) for one in ports):
+            kind, _, name = claim.partition("/")
+            return Principal(kind, name, proof="local")
+        return Principal(UNVERIFIED, "process", proof="local")
+
+    def _signature(self, claim: str, port: str) -> str:
+        return hmac.digest(_key(self.path), f"{port}/{claim}".encode(), "sha256").hex()
+
+    def channel_credentials(self) -> None:
+        return None
+
+    def context(self, *, server_side: bool) -> None:
+        return None
+
+    def master_host(self, host: str) -> None:
+        return None
+
+    def is_for(self, context: Any, host: str) -> bool:
+        return True
+
+    def explain(self, address: str, details: str) -> str:
+        return ""
+
+    def stamp(self) -> tuple[()]:
+        return ()
+
+
+def _create(path: Path) -> None:
+    if not path.exists():
+        write_file(path, os.urandom(KEY_BYTES), replaces=False)
+    is_private = path.stat().st_uid == os.geteuid() and not path.stat().st_mode & 0o077
+    if not is_private or len(_key(str(path))) != KEY_BYTES:
+        raise FailedPrecondition(
+            f"{path}: is damaged, or not private; remove it, and restart all masters and executors"
+        )
+
+
+def _unusable(path: Path, error: OSError) -> str:
+    return (
+        f"{path}: cannot be used ({error.strerror}), but processes without certificates recognize each other by "
+        "it; use certificates (docs/certificates.md), or run all as one user with the same XDG_CONFIG_HOME"
+    )
+
+
+@cache
+def _key(path: str) -> bytes:
+    return Path(path).read_bytes()

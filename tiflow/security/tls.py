@@ -1,0 +1,517 @@
+"""TLS with the certificates of the cluster's own CA, and the channels and ports that use it.
+
+A URI in a certificate says whose it is. gRPC shows it only to servers, so the certificate of a master also has the
+host name MASTER_HOST, which clients check. Changed files are read again, so a renewal needs no restart. While they
+are invalid, for example during a copy, the last valid ones are used.
+"""
+
+import hashlib
+import ipaddress
+import os
+import socket
+import ssl
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
+
+import grpc
+import grpc.aio
+from msgspec import Struct
+
+from tiflow.base.files import memory_file
+from tiflow.base.grpc_channel import new_channel
+from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
+from tiflow.security import guest
+from tiflow.security.local_key import LocalKey
+from tiflow.security.principal import MASTER, UNVERIFIED, Principal
+
+if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
+    from cryptography import x509
+
+
+MASTER_HOST = "master.tiflow.invalid"  #: no real host has this name (RFC 6761)
+FILE_BYTES_MAX = 1 << 20
+FETCH_S_MAX = 3.0
+SOON_S = 14 * 86_400
+RECHECK_S = 5.0  #: interval at which invalid files are checked again: they may only be not valid yet
+CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when a failure is analyzed
+_WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
+#: words in gRPC's descriptions of connections that failed because of a certificate
+_CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
+
+
+class _Files(NamedTuple):
+    ca: bytes
+    chain: bytes
+    key: bytes
+
+
+class _InUse(Struct):
+    """The files that a process uses, and what it requires of their successors."""
+
+    files: _Files | None = None
+    process: tuple[str, str] | None = None  #: kind and host; None: a client
+    stamp: object = None  #: of the files that were checked last
+    recheck_s: float = float("inf")
+
+
+class Tls(Struct, tag=True, dict=True):
+    """The certificates of a process, as paths of PEM files. No key is a field, because this is serialized."""
+
+    ca_path: str  #: trusted CAs
+    cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
+    key_path: str = ""  #: private key of the certificate
+    allowed_cn: tuple[str, ...] = ()  #: common names of clients that may call this process; (): all
+    checks_masters: bool = True  #: whether masters must have MASTER_HOST, which older certificates lack
+    ca_pem: bytes = b""  #: trusted CAs that a master has shown; `ca_path` then only describes them for messages
+
+    @classmethod
+    def given(cls, ca_path: str, cert_path: str, key_path: str, allowed_cn: Sequence[str] = ()) -> Self | None:
+        """Check the paths; return None if all are empty. Raises InvalidArgument if the files do not match."""
+        if not (ca_path or cert_path or key_path):
+            return None
+        tls = cls(ca_path, cert_path, key_path, tuple(allowed_cn))
+        tls.check()
+        tls.checks_masters = not cert_path or tls.own()[1].kind != UNVERIFIED
+        return tls
+
+    def own(self) -> tuple[str, Principal]:
+        """Return the cluster and the principal of its certificate. Raises InvalidArgument."""
+        return self._owner(self._files())
+
+    def authority_digest(self) -> str:
+        """Return the fingerprint of the CA that has signed its certificate."""
+        from cryptography.hazmat.primitives.hashes import SHA256
+
+        from tiflow.security.certificates import is_signed
+
+        authorities, chain = self._parse(self._files())
+        return next(one.fingerprint(SHA256()).hex() for one in authorities if is_signed(chain, [one]))
+
+    def valid_until_s(self) -> float:
+        """Return when its certificate, an intermediate one, or the last of the CAs expires, as a Unix time."""
+        files = self._files()
+        authorities = (one.not_valid_after_utc for one in _certificates("ca-path", self.ca_path, files.ca))
+        chain = (one.not_valid_after_utc for one in _certificates("cert-path", self.cert_path, files.chain))
+        return min(max(authorities), *chain).timestamp()
+
+    def expires_soon(self) -> bool:
+        """Whether a renewal is overdue. A short-lived certificate may use three quarters of its life."""
+        until_s, soon_s = self.valid_until_s(), float(SOON_S)
+        with suppress(OSError):
+            soon_s = min(soon_s, (until_s - os.stat(self.cert_path).st_mtime) / 4)
+        return until_s - time.time() < max(soon_s, 0)
+
+    def check_process(self, kind: str, host: str) -> Principal:
+        """Return the principal of a master or an executor. Raises InvalidArgument for a wrong certificate."""
+        files = self._read()
+        own = self._check_process(files, kind, host)
+        self._in_use.files, self._in_use.process = files, (kind, host)
+        return own
+
+    def _check_process(self, files: _Files, kind: str, host: str) -> Principal:
+        self._check(files, host)
+        own = self._owner(files)[1]
+        if own.kind not in (kind, UNVERIFIED):
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: is the certificate of {own}; create one with `tiflow cert issue DIR "
+                f"NAME --kind {kind} --host {host}`"
+            )
+        if own.kind == MASTER:
+            self._check(files, MASTER_HOST)
+        return own
+
+    def identify(self, chain_pem: bytes) -> Principal:
+        """Return the caller that has used a certificate, which its intermediate ones may follow, in a handshake.
+
+        Raises:
+            Unauthenticated: The CA has not signed it, or it belongs to another cluster.
+            PermissionDenied: It is not in `allowed_cn`.
+        """
+        from tiflow.security.certificates import common_name, is_signed, principal_of
+
+        chain = _certificates("certificate", "of the caller", chain_pem)
+        if not is_signed(chain, _certificates("ca-path", self.ca_path, self._files().ca)):
+            raise Unauthenticated("the CA of this cluster has not signed your certificate; use another one")
+        if self.allowed_cn and (name := common_name(chain[0])) not in self.allowed_cn:
+            raise PermissionDenied(
+                f"the common name of your certificate, {name}, is not in [security] cert-allowed-cn of the server"
+            )
+        (cluster, principal), own_cluster = principal_of(chain[0]), self.own()[0]
+        if cluster and own_cluster and cluster != own_cluster:
+            raise Unauthenticated(f"your certificate is for the cluster {cluster}; use one for {own_cluster}")
+        return principal
+
+    def master_host(self, host: str) -> str:
+        """Return the name that the certificate of a master on this host must have."""
+        return MASTER_HOST if self.checks_masters else host
+
+    def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
+        return [("grpc.ssl_target_name_override", MASTER_HOST)] if to_master and self.checks_masters else []
+
+    def check(self, host: str | None = None) -> None:
+        """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
+        self._check(self._files(), host)
+
+    def _parse(self, files: _Files) -> tuple[list["x509.Certificate"], list["x509.Certificate"]]:
+        """Return the CAs and the chain; neither for a client without a certificate. Raises InvalidArgument."""
+        if not self.cert_path:  # `cryptography.x509` would add 40 ms to each command
+            with suppress(ssl.SSLError, ValueError):
+                ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=files.ca.decode("ascii"))
+                return [], []
+        try:
+            from cryptography.hazmat.primitives.serialization import load_pem_private_key
+        except ModuleNotFoundError:  # tiflow-client
+            if not self.cert_path:
+                raise InvalidArgument(f"ca-path = {self.ca_path}: must be a PEM certificate") from None
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: needs the package cryptography; run `pip install cryptography`, or "
+                "use a token"
+            ) from None
+
+        authorities = _certificates("ca-path", self.ca_path, files.ca)
+        if not self.cert_path:
+            return [], []
+        chain = _certificates("cert-path", self.cert_path, files.chain)
+        try:
+            key: Any = load_pem_private_key(files.key, None)
+        except (ValueError, TypeError) as error:
+            raise InvalidArgument(
+                f"key-path = {self.key_path}: must be a PEM key without a password ({error})"
+            ) from None
+        if key.public_key() != chain[0].public_key():
+            raise InvalidArgument(
+                f"key-path = {self.key_path}: does not match cert-path = {self.cert_path}; use the key of this "
+                "certificate"
+            )
+        return authorities, chain
+
+    def _check(self, files: _Files, host: str | None) -> None:
+        authorities, chain = self._parse(files)
+        if not chain:
+            return
+        from tiflow.security.certificates import is_signed
+
+        first, last, now = chain[0].not_valid_before_utc, chain[0].not_valid_after_utc, datetime.now(UTC)
+        if not first <= now <= last:
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: is valid from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M} UTC, "
+                f"and now it is {now:%Y-%m-%d %H:%M}; renew the certificate, or correct the clock"
+            )
+        if not is_signed(chain, authorities):
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: was not signed by the CA in ca-path = {self.ca_path}, so other "
+                "processes would reject it; use a certificate of this CA"
+            )
+        names = names_of(chain[0])
+        if host is not None and not any(covers(name, host) for name in names):
+            raise InvalidArgument(
+                f"cert-path = {self.cert_path}: is valid for {', '.join(names) or 'no host'}, not for {host}, which "
+                f"is the address of this process; create one with {host} as a subject alternative name"
+            )
+
+    def channel_credentials(self) -> grpc.ChannelCredentials:
+        """Return credentials for a connection, with the last valid files."""
+        ca, chain, key = self._files()
+        return grpc.ssl_channel_credentials(ca, key, chain)
+
+    def server_credentials(self) -> grpc.ServerCredentials:
+        """Return credentials for a port. Renewed files are used from the next handshake on."""
+        used = self._files()
+
+        def configuration() -> Any:
+            chain = b"\n".join((used.chain, used.ca))  # for `shown_authorities`
+            return grpc.ssl_server_certificate_configuration([(used.key, chain)], guest.CERTIFICATE + used.ca)
+
+        def renewed() -> Any:
+            nonlocal used
+            before, used = used, self._files()
+            return None if used == before else configuration()
+
+        return grpc.dynamic_ssl_server_credentials(configuration(), renewed, require_client_authentication=True)
+
+    def context(self, *, server_side: bool) -> ssl.SSLContext:
+        """Return a context for a connection without gRPC, with the last valid files. Raises OSError."""
+        files = self._files()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=files.ca.decode("ascii", "ignore"))
+        if self.cert_path and sys.platform != "linux":  # a client
+            context.load_cert_chain(self.cert_path, self.key_path)
+        elif self.cert_path:
+            with open(memory_file("tiflow-key"), "wb", buffering=0) as file:  # `ssl` reads keys only from files
+                file.write(b"\n".join((files.key, files.chain)))
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        return context
+
+    def explain(self, address: str, details: str) -> str:
+        """Explain in one line why a connection to `address` failed; "" if no certificate was the reason.
+
+        `details` is gRPC's description of the failure. This connects to the address, which may take 2 s.
+        """
+        if not any(word in details.lower() for word in _CERTIFICATE_WORDS):
+            return ""
+        host = address.rpartition(":")[0].strip("[]")
+        try:
+            names = self._names_at(address)
+        except ssl.SSLCertVerificationError as error:
+            remedy = "use a certificate of this CA, or set ca-path to the CA that signed it"
+            if error.verify_code in _WRONG_TIME:
+                remedy = "renew the certificate, or correct the clock"
+            return (
+                f"the certificate of {address} was rejected with ca-path = {self.ca_path} ({error.verify_message}); "
+                f"{remedy}"
+            )
+        except (OSError, ValueError, InvalidArgument):
+            return " ".join(details.split())
+        if any(covers(name, self.master_host(host)) for name in names):
+            return " ".join(details.split())
+        if self.checks_masters:
+            return (
+                f"the certificate of {address} is not that of a master; check the address, or renew the certificate "
+                "of this master (`tiflow cert issue --kind master`)"
+            )
+        return (
+            f"the certificate of {address} is valid for {', '.join(names) or 'no host'}, not for {host}; use one of "
+            f"its hosts, or create a certificate for {host} (`tiflow cert issue --host {host}`)"
+        )
+
+    def _names_at(self, address: str) -> list[str]:
+        """Return the hosts in a server's certificate. Raises OSError or ValueError if the CA did not sign it."""
+        host, _, port = address.rpartition(":")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=self._files().ca.decode("ascii", "ignore"))
+        context.check_hostname = False  # the names are returned, and not checked
+        context.set_alpn_protocols(["h2"])
+        with socket.create_connection((host.strip("[]"), int(port)), CHECK_S_MAX) as raw:
+            raw.settimeout(CHECK_S_MAX)
+            with context.wrap_socket(raw) as shown:
+                names: Any = (shown.getpeercert() or {}).get("subjectAltName", ())
+        return [name for kind, name in names if kind in ("DNS", "IP Address")]
+
+    def is_for(self, context: Any, host: str) -> bool:
+        """Whether the caller's certificate, in a call with this server context, is valid for `host`."""
+        names = context.auth_context().get("x509_subject_alternative_name", ())
+        return any(covers(name.decode(errors="replace"), host) for name in names)
+
+    def stamp(self) -> int:
+        """Return a value that changes when renewed files come into use."""
+        return hash(self._files())
+
+    @cached_property
+    def _in_use(self) -> _InUse:
+        return _InUse()
+
+    def _files(self) -> _Files:
+        """Return the last valid files. Raises InvalidArgument if there never were any.
+
+        Each connection gets its files here, because gRPC aborts the process if it gets an empty key."""
+        in_use, stamp = self._in_use, tuple(map(_stamp, (self.ca_path, self.cert_path, self.key_path)))
+        if (used := in_use.files) is None:
+            self._parse(used := self._read())
+            in_use.files, in_use.stamp = used, stamp
+        elif stamp != in_use.stamp or time.monotonic() >= in_use.recheck_s:
+            in_use.stamp, in_use.recheck_s = stamp, float("inf")
+            in_use.files = used = self._renewed(used)
+        return used
+
+    def _renewed(self, used: _Files) -> _Files:
+        """Return the files on the disk if they can replace the used ones, and otherwise those."""
+        process = self._in_use.process
+        try:
+            if (files := self._read()) == used:
+                return used
+            if process is None:
+                self._check(files, None)
+                return files
+            old, new = self._owner(used)[1], self._check_process(files, *process)
+            if new.kind != MASTER and (new.kind, new.name) != (old.kind, old.name):  # the leader knows it by name
+                raise InvalidArgument(
+                    f"cert-path = {self.cert_path}: is now for {new}, and was for {old}; restart to use it"
+                )
+        except InvalidArgument as error:
+            self._in_use.recheck_s = time.monotonic() + RECHECK_S
+            if process is not None:  # the log of a client would go to the output of its program
+                _log().error("certificates_not_renewed", throttle="tls", reason=str(error))
+            return used
+        with suppress(ModuleNotFoundError):  # tiflow-client has no log
+            _log().info("certificates_renewed", cert_path=self.cert_path)
+        return files
+
+    def _owner(self, files: _Files) -> tuple[str, Principal]:
+        from tiflow.security.certificates import principal_of
+
+        return principal_of(_certificates("cert-path", self.cert_path, files.chain)[0])
+
+    def _read(self) -> _Files:
+        ca = self.ca_pem or _read("ca-path", self.ca_path)
+        if not (self.cert_path or self.key_path):
+            return _Files(ca, guest.CERTIFICATE, guest.key())
+        return _Files(ca, _read("cert-path", self.cert_path), _read("key-path", self.key_path))
+
+
+Credentials: TypeAlias = Tls | LocalKey | None  #: None: a client without TLS, or an insecure process
+Options: TypeAlias = Sequence[tuple[str, Any]]
+
+
+def open_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
+    """Open a channel for threads. Raises InvalidArgument if a certificate cannot be read."""
+    return _open(address, credentials, options, to_master, aio=False)
+
+
+def open_aio_channel(address: str, credentials: Credentials, options: Options, *, to_master: bool = True) -> Any:
+    """Open a channel for an event loop. Raises InvalidArgument if a certificate cannot be read."""
+    return _open(address, credentials, options, to_master, aio=True)
+
+
+def _open(address: str, credentials: Credentials, options: Options, to_master: bool, *, aio: bool) -> Any:
+    if credentials is not None:
+        options = [*options, *credentials.channel_options(address, to_master=to_master)]
+    if isinstance(credentials, Tls):
+        return new_channel(address, credentials.channel_credentials(), options, aio=aio)
+    return new_channel(address, None, options, aio=aio)
+
+
+def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
+    """Return the settings of a client that trusts the CA with this SHA-256, which it gets from one of the masters.
+
+    Raises:
+        Unavailable: No master answers.
+        Unauthenticated: All masters have another CA.
+    """
+    silent = []
+    for address in addresses:
+        try:
+            shown = shown_authorities(address)
+        except OSError as error:
+            silent.append(_describe_silence(address, error))
+            continue
+        for pem in shown:
+            if hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem)).hexdigest() == fingerprint:
+                return Tls("the CA that the token names", ca_pem=pem.encode())
+    if len(silent) == len(addresses):
+        raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
+    raise Unauthenticated(
+        f"{', '.join(addresses)}: does not have the CA that the token names; check the address, or create the token "
+        "in that cluster"
+    )
+
+
+def trust_on_first_use(addresses: Sequence[str]) -> Tls:
+    """Return the settings of a client that trusts the CA of the first master that answers. Raises Unavailable."""
+    silent = []
+    for address in addresses:
+        try:
+            shown = shown_authorities(address)
+        except OSError as error:
+            silent.append(_describe_silence(address, error))
+            continue
+        if shown:
+            return Tls(f"the CA that {address} has shown", ca_pem="".join(shown).encode())
+        silent.append(f"{address}: is not a master")
+    raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
+
+
+def _describe_silence(address: str, error: OSError) -> str:
+    if isinstance(error, ssl.SSLError):
+        return f"{address}: does not use TLS"
+    return f"{address}: {error.strerror or error}"
+
+
+def shown_authorities(address: str) -> list[str]:
+    """Return the certificates that a server shows after its own, as PEM. They do not prove who the server is.
+
+    Raises OSError.
+    """
+    host, _, port = address.rpartition(":")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    with (
+        _connect(host, int(port)) as raw,
+        context.wrap_socket(raw) as connection,
+    ):
+        chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
+    return [one.public_bytes() for one in chain or ()][1:]
+
+
+def _connect(host: str, port: int) -> socket.socket:
+    try:
+        return socket.create_connection((host.strip("[]"), port), FETCH_S_MAX)
+    except UnicodeError:  # for example two dots in a row
+        raise OSError("is not a valid host name") from None
+
+
+def add_port(server: grpc.aio.Server, address: str, tls: Tls | None) -> int:
+    """Let a server listen on an address, and return the port; 0 if this fails."""
+    try:
+        if tls is None:
+            return int(server.add_insecure_port(address))
+        return int(server.add_secure_port(address, tls.server_credentials()))
+    except RuntimeError:
+        return 0
+
+
+def _log() -> Any:
+    import structlog
+
+    return structlog.get_logger()
+
+
+def _stamp(path: str) -> tuple[int, ...]:
+    try:
+        stat = os.stat(path)
+    except OSError:
+        return ()
+    return stat.st_ctime_ns, stat.st_size, stat.st_ino
+
+
+def _read(key: str, path: str) -> bytes:
+    if not path:
+        raise InvalidArgument(f"{key} is empty; a certificate needs all of ca-path, cert-path and key-path")
+    try:
+        with Path(path).open("rb") as file:
+            return file.read(FILE_BYTES_MAX)
+    except OSError as error:
+        raise InvalidArgument(f"{key} = {path}: cannot be read ({error.strerror}); name a PEM file") from None
+
+
+def _certificates(key: str, path: str, pem: bytes) -> list["x509.Certificate"]:
+    from cryptography import x509
+
+    try:
+        return x509.load_pem_x509_certificates(pem)
+    except ValueError as error:
+        raise InvalidArgument(f"{key} = {path}: must be a PEM certificate ({error})") from None
+
+
+def names_of(certificate: "x509.Certificate") -> list[str]:
+    from cryptography import x509
+
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return []
+    return [str(name.value) for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+
+
+def covers(name: str, host: str) -> bool:
+    """Whether a name in a certificate matches a host.
+
+    A `*` matches exactly the first label (RFC 6125, 6.4.3). gRPC does not accept it before a single label, as in
+    `*.local`.
+    """
+    try:
+        return ipaddress.ip_address(name) == ipaddress.ip_address(host)
+    except ValueError:
+        pass
+    name, host = name.lower().rstrip("."), host.lower().rstrip(".")
+    if name.startswith("*."):
+        first, _, rest = host.partition(".")
+        return bool(first) and rest == name[2:] and "." in rest
+    return name == host

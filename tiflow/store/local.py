@@ -1,0 +1,267 @@
+"""The store of a holder, for its event loop: which blobs it has, and which are arriving."""
+
+import asyncio
+import errno
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import filterfalse, islice
+from typing import TypeVar
+
+import structlog
+
+from tiflow.base import terminal
+from tiflow.base.files import sync_directory
+from tiflow.daemon.eventloop import Wakeup
+from tiflow.errors import InvalidArgument, NoSpace, NotFound, Unavailable
+from tiflow.spec.blobs import PART_BYTES, Key, Part
+from tiflow.spec.model import Blob
+from tiflow.store.files import BlobFiles, Damaged, Incoming
+
+T = TypeVar("T")
+
+ABANDONED_S = 60.0  #: an incomplete blob is removed after this time without a write
+IDLE_S = 3.0  #: the same if its room is needed
+EXPECTED_MAX, ARRIVALS_MAX = 10_000, 64  #: per project; the oldest ones make way
+DISTRUST_S = 10.0  #: minimum time between two checks that the readers of a project ask for
+
+log = structlog.get_logger()
+
+
+class DamagedBlob(InvalidArgument):
+    """The parts of a blob do not add up to its SHA-256."""
+
+
+class _Arrival:
+    def __init__(self, file: Incoming) -> None:
+        self.file = file
+        self.active_s = time.monotonic()
+
+    def is_idle_for(self, seconds: float) -> bool:
+        return time.monotonic() - self.active_s > seconds
+
+
+class Store:
+    """Errors name the holder by `name`. Methods raise NoSpace if the disk is full, and Unavailable if it fails."""
+
+    def __init__(self, name: str, files: BlobFiles) -> None:
+        self.name = name
+        self.blobs: dict[Key, int] = {}  #: until when archived jobs keep them
+        self.changed: dict[Key, None] = {}  #: blobs that the leader must be told of, whether they are here or not
+        self.on_change = Wakeup()
+        self._files = files
+        self._expected: dict[str, dict[Key, None]] = {}  #: by project, the oldest first. They take no room yet
+        self._arrivals: dict[Key, _Arrival] = {}  #: blobs that have begun
+        self._distrusted_s: dict[str, float] = {}  #: by project
+        self._checked: dict[Key, int] = {}  #: the stamps of files whose content is known to be right
+        self._hashing = [threading.Lock() for _ in range(16)]
+        self._threads = ThreadPoolExecutor(4, thread_name_prefix="tiflow-blobs")
+        #: by project. It orders the changes of files, and is held until their thread is done
+        self._locks: dict[str, asyncio.Lock] = {}
+
+    async def open(self) -> None:
+        self.blobs = await self._run(self._files.open)
+
+    def directory(self, project: str) -> str:
+        """See `BlobFiles.directory`."""
+        return self._files.directory(project)
+
+    def offset(self, key: Key) -> int:
+        """Return how many bytes of a blob are here."""
+        arrival = self._arrivals.get(key)
+        return key.blob.size_bytes if key in self.blobs else arrival.file.offset if arrival else 0
+
+    def size_bytes(self) -> int:
+        """Return the size of the complete blobs."""
+        return sum(key.blob.size_bytes for key in self.blobs)
+
+    async def lacks_bytes(self, keys: Iterable[Key] = ()) -> int:
+        """Return how much disk space must be freed for the blobs that are arriving, and for these."""
+        room_bytes = await self._run(self._files.room_bytes)
+        return max(0, self._bytes_to_come(keys) - room_bytes)
+
+    def _bytes_to_come(self, keys: Iterable[Key]) -> int:
+        return sum(key.blob.size_bytes - self.offset(key) for key in {*keys, *self._arrivals})
+
+    async def missing(self, keys: Iterable[Key]) -> list[Key]:
+        """Return those of the blobs that are not here. A file is read completely at its first use after a start, and
+        after anything has changed it."""
+        keys = list(dict.fromkeys(keys))
+        if present := [key for key in keys if key in self.blobs]:
+            for key in await self._run(lambda: list(filterfalse(self._check, present))):
+                if key in self.blobs:
+                    log.warning("blob_damaged", throttle="blob_damaged", path=self._files.path(key))
+                    await self.remove([key], self._checked.__contains__)  # it may have been replaced meanwhile
+        return [key for key in keys if key not in self.blobs]
+
+    def _check(self, key: Key) -> bool:
+        if self._files.stamp(key) == self._checked.get(key):
+            return True
+        with self._hashing[int(key.blob.sha256[0], 16)]:  # many tasks may need the same file
+            if (stamp := self._files.stamp(key)) != self._checked.get(key):
+                self._checked.pop(key, None)
+                if not self._files.is_intact(key):
+                    return False
+                self._checked[key] = stamp
+        return True
+
+    def distrust(self, key: Key) -> None:
+        """Check a file again at its next use."""
+        if time.monotonic() - self._distrusted_s.get(key.project, -DISTRUST_S) >= DISTRUST_S and key in self.blobs:
+            self._distrusted_s[key.project] = time.monotonic()
+            self._checked.pop(key, None)
+
+    async def expect(self, project: str, blobs: Sequence[Blob]) -> list[Key]:
+        """Accept writes of those of the blobs that are not here, and return them. The others are reported
+        again, which also protects them from an order to remove them that is under way."""
+        keys = [Key(project, blob) for blob in blobs]
+        self._note(key for key in keys if key in self.blobs)
+        if not (missing := await self.missing(keys)):
+            return []
+        await self._run(lambda: self._files.make_directory(project))
+        if await self.lacks_bytes(missing):
+            await self.discard_idle(IDLE_S, missing)
+        if lacks_bytes := await self.lacks_bytes(missing):
+            size = terminal.size(sum(key.blob.size_bytes for key in missing))
+            raise NoSpace(f"{self.name} has no room for {size}: its disk lacks {terminal.size(lacks_bytes)}")
+        expected = self._expected.setdefault(project, {})
+        expected |= {key: None for key in missing if key not in self.blobs}
+        for key in list(islice(expected, max(0, len(expected) - EXPECTED_MAX))):
+            del expected[key]
+        return missing
+
+    async def write(self, project: str, parts: Sequence[Part]) -> None:
+        """Continue expected blobs. Bytes that are here already, or that would leave a gap, are ignored; see `offset`.
+        Raises NotFound for a blob that is not expected, and DamagedBlob."""
+        await asyncio.shield(self._write(project, parts))
+
+    async def _write(self, project: str, parts: Sequence[Part]) -> None:
+        if not self.directory(project):
+            raise NotFound(f"{self.name} does not expect this data")
+        async with self._lock(project):
+            todo = {Key(project, part.blob): part for part in parts}
+            todo = {key: part for key, part in todo.items() if key not in self.blobs}
+            expected = self._expected.get(project, {})
+            if not all(key in expected or key in self._arrivals for key in todo):
+                raise NotFound(f"{self.name} does not expect this data")
+            begun = [key for key in self._arrivals if key.project == project and key not in todo]
+            if len(begun) > ARRIVALS_MAX:
+                await self._discard(sorted(begun, key=lambda key: self._arrivals[key].active_s)[:-ARRIVALS_MAX])
+            arrivals = {
+                key: self._arrivals.setdefault(key, _Arrival(Incoming(key.blob, self._files.path(key))))
+                for key in todo
+            }
+            try:
+                stamps = await self._run(lambda: self._append(todo, arrivals))
+            except BaseException:
+                await self._discard(list(todo))
+                raise
+            for key, arrival in arrivals.items():
+                arrival.active_s = time.monotonic()
+                if key in stamps:
+                    del self._arrivals[key]
+                    expected.pop(key, None)
+                    self.blobs[key], self._checked[key] = 0, stamps[key]
+            self._note(stamps)
+            if any(part.offset == 0 for part in todo.values()):
+                self.on_change.set()  # the holder must begin to look for abandoned blobs
+
+    def _append(self, parts: dict[Key, Part], arrivals: dict[Key, _Arrival]) -> dict[Key, int]:
+        """Return the stamps of the blobs that are complete now."""
+        if self._files.room_bytes() < 0:  # other programs may fill the disk, too
+            raise OSError(errno.ENOSPC, "")
+        stamps = {}
+        for key, part in parts.items():
+            file = arrivals[key].file
+            if part.offset <= file.offset <= part.offset + len(part.data):
+                try:
+                    file.append(memoryview(part.data)[file.offset - part.offset :])
+                except Damaged:
+                    raise DamagedBlob(f"the data does not have the SHA-256 {key.blob.sha256}") from None
+                if file.is_complete:
+                    stamps[key] = self._files.stamp(key)
+        if stamps:
+            sync_directory(self.directory(next(iter(stamps)).project))
+        return stamps
+
+    async def read(self, project: str, blobs: Sequence[Blob], offset: int) -> list[Part]:
+        """See `api.ReadBlobs`. Raises NotFound if the first blob is not here; a later one ends the reply."""
+        wanted: list[tuple[Key, int, int]] = []
+        left = PART_BYTES
+        for blob in blobs:
+            size = min(left, max(0, blob.size_bytes - offset))
+            wanted.append((Key(project, blob), offset, size))
+            if not (left := left - size):
+                break
+            offset = 0
+        await self.missing(key for key, _, _ in wanted)
+        del wanted[next((at for at, (key, _, _) in enumerate(wanted) if key not in self.blobs), len(wanted)) :]
+        with suppress(Damaged):  # the next check of the file removes it
+            if wanted:
+                return await self._run(
+                    lambda: [Part(key.blob, start, self._files.read(key, start, size)) for key, start, size in wanted]
+                )
+        raise NotFound(f"{self.name} does not have this data")
+
+    async def remove(self, keys: Iterable[Key], is_needed: Callable[[Key], bool]) -> None:
+        """Remove blobs, except those that are needed by then. All are reported."""
+        by_project: dict[str, list[Key]] = {}
+        for key in keys:
+            by_project.setdefault(key.project, []).append(key)
+        for project, named in by_project.items():
+            await asyncio.shield(self._remove(project, named, is_needed))
+
+    async def _remove(self, project: str, keys: list[Key], is_needed: Callable[[Key], bool]) -> None:
+        async with self._lock(project):
+            gone = [key for key in keys if key in self.blobs and not is_needed(key)]
+            for key in gone:
+                del self.blobs[key]
+                self._checked.pop(key, None)
+            self._note(keys)
+            await self._run(lambda: list(map(self._files.remove, gone)))
+
+    async def keep_until(self, key: Key, at_ms: int) -> None:
+        def set_time() -> tuple[int, int]:
+            before = self._files.stamp(key)
+            self._files.keep_until(key, at_ms)
+            return before, self._files.stamp(key)
+
+        if key in self.blobs:
+            self.blobs[key] = at_ms
+            before, after = await self._run(set_time)
+            if self._checked.get(key) == before:
+                self._checked[key] = after
+
+    @property
+    def is_receiving(self) -> bool:
+        return bool(self._arrivals)
+
+    async def discard_idle(self, seconds: float = ABANDONED_S, but: Collection[Key] = ()) -> None:
+        """Remove the incomplete blobs that were not written to for some time."""
+        for key, arrival in list(self._arrivals.items()):
+            if arrival.is_idle_for(seconds) and key not in but:
+                async with self._lock(key.project):
+                    await self._discard([key] * arrival.is_idle_for(seconds))
+
+    async def _discard(self, keys: list[Key]) -> None:
+        """Remove incomplete blobs, and those that a failed write has completed."""
+        files = [self._arrivals.pop(key).file for key in keys if key in self._arrivals]
+        await self._run(lambda: [file.discard() for file in files])  # type: ignore[func-returns-value]
+
+    def _note(self, keys: Iterable[Key]) -> None:
+        self.changed.update(dict.fromkeys(keys))
+        if self.changed:
+            self.on_change.set()
+
+    def _lock(self, project: str) -> asyncio.Lock:
+        return self._locks.setdefault(project, asyncio.Lock())
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, work)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise NoSpace(f"{self.name} has no room for more data: its disk is full") from None
+            raise Unavailable(f"{self.name} cannot use {self._files.root}: {error.strerror}") from None
