@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tiflow.client.tally import ROWS_MAX, Row, Tally
-from tiflow.errors import OutcomeUnknown, Unavailable, escape
+from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.spec.failures import describe
 from tiflow.spec.views import JobInfo
 
@@ -131,7 +131,7 @@ def _cells(tag: str, cells: Iterable[str]) -> str:
 
 
 def _line(text: str) -> str:
-    return escape(text[:TEXT_MAX]) + "…" * (len(text) > TEXT_MAX)
+    return errors.escape(text[:TEXT_MAX]) + "…" * (len(text) > TEXT_MAX)
 
 
 _live: list["_Display"] = []  #: oldest first
