@@ -22,7 +22,7 @@ from tiflow import (
 )
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
-from tiflow.raft.transport import SERVER_OPTIONS
+from tiflow.raft.network.transport import SERVER_OPTIONS
 from tiflow.security.tls import Tls, add_port
 
 KEYS = 10_000

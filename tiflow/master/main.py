@@ -73,7 +73,7 @@ from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles
 from tiflow.raft.api import Member
-from tiflow.raft.library import Fatal
+from tiflow.raft.consensus.library import Fatal
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc.api import Authenticate
 from tiflow.rpc.server import Connections, GuardedServer

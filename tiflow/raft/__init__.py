@@ -1,0 +1,21 @@
+"""Raft consensus between the masters: a replicated log of opaque entries. This package knows nothing about jobs.
+
+A master creates one `node.RaftNode` with a `config.RaftConfig` and a state machine (`api.StateMachine`). The node
+accepts proposals, offers linearizable reads, and applies committed entries to the state machine in the same order on
+every master. `driver` is the base class of the node: it opens the data directory, ticks the core and shuts down.
+
+The sub-packages, from top to bottom:
+
+- `network` connects the masters and carries messages between them.
+- `consensus` decides on elections, replication and the commit index. It extends pysyncobj.
+- `wire` defines the messages, and `storage` keeps the log, the snapshots and the identity of a member on disk.
+
+A proposal takes this path: `RaftNode` hands it to the core, which appends it to the journal and sends it to the
+followers. Each follower acknowledges the entry after the entry is on its disk. Once a majority has the entry, the
+core applies it, and the node returns the reply of the state machine to the caller.
+
+Two modules work on files instead of a running node: `backup` writes and restores backups, and `inspect` reads the
+data directory of a stopped master.
+
+Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). docs/pysyncobj.md lists what we replace in pysyncobj.
+"""

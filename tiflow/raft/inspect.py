@@ -14,10 +14,10 @@ from typing import Final
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.raft import snapshot as snapshots
-from tiflow.raft.codec import REGULAR
-from tiflow.raft.identity import FILE_NAME, decode_identity
-from tiflow.raft.journal import (
+from tiflow.raft.storage import snapshot as snapshots
+from tiflow.raft.wire.codec import REGULAR
+from tiflow.raft.storage.identity import FILE_NAME, decode_identity
+from tiflow.raft.storage.journal import (
     BASE,
     COMMIT,
     ENTRY,

@@ -27,10 +27,10 @@ from tiflow.errors import (
 )
 from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
-from tiflow.raft.core import ProposalFailure
+from tiflow.raft.consensus.core import ProposalFailure
 from tiflow.raft.driver import Driver
-from tiflow.raft.journal import ENTRY_BYTES_MAX
-from tiflow.raft.library import CANDIDATE, LEADER, Peer, now_s
+from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
+from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]
 

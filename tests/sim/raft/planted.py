@@ -15,15 +15,15 @@ from unittest import mock
 import pysyncobj
 from msgspec import Struct
 
-from tiflow.raft.core import Core
+from tiflow.raft.consensus.core import Core
 from tiflow.raft.driver import Driver
-from tiflow.raft.election import Election
-from tiflow.raft.journal import JournalFile, Recovered
-from tiflow.raft.library import Limits
+from tiflow.raft.consensus.election import Election
+from tiflow.raft.storage.journal import JournalFile, Recovered
+from tiflow.raft.consensus.library import Limits
 from tiflow.raft.node import RaftNode
-from tiflow.raft.persist_first import HeldTransport
-from tiflow.raft.replication import Replication
-from tiflow.raft.snapshot import SnapshotStore, _SnapshotWriter
+from tiflow.raft.consensus.persist_first import HeldTransport
+from tiflow.raft.consensus.replication import Replication
+from tiflow.raft.storage.snapshot import SnapshotStore, _SnapshotWriter
 
 
 class Edit(Struct, frozen=True):

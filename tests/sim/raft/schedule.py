@@ -11,11 +11,11 @@ import pysyncobj.syncobj
 from msgspec import Struct
 
 import tiflow.base.files
-import tiflow.raft.disk
-import tiflow.raft.election
-import tiflow.raft.journal
-import tiflow.raft.slowness
-import tiflow.raft.snapshot
+import tiflow.raft.storage.disk
+import tiflow.raft.consensus.election
+import tiflow.raft.storage.journal
+import tiflow.raft.consensus.slowness
+import tiflow.raft.storage.snapshot
 from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
 from tests.sim.raft.loop import Clock
 from tests.sim.raft.weather import draw
@@ -44,14 +44,14 @@ def simulation(*, long_timeouts: bool = True) -> Iterator[Clock]:
         with (
             mock.patch.object(pysyncobj.syncobj, "monotonicTime", clock),
             mock.patch.object(tiflow.base.files, "os", files),
-            mock.patch.object(tiflow.raft.journal, "os", files),
-            mock.patch.object(tiflow.raft.snapshot, "os", files),
-            mock.patch.object(tiflow.raft.disk, "os", files),
+            mock.patch.object(tiflow.raft.storage.journal, "os", files),
+            mock.patch.object(tiflow.raft.storage.snapshot, "os", files),
+            mock.patch.object(tiflow.raft.storage.disk, "os", files),
             ExitStack() as stack,
         ):
             if not long_timeouts:
-                stack.enter_context(mock.patch.object(tiflow.raft.slowness, "DELAY_MAX_S", 0.0))
-                stack.enter_context(mock.patch.object(tiflow.raft.election, "PEER_WAIT_S", 0.0))
+                stack.enter_context(mock.patch.object(tiflow.raft.consensus.slowness, "DELAY_MAX_S", 0.0))
+                stack.enter_context(mock.patch.object(tiflow.raft.consensus.election, "PEER_WAIT_S", 0.0))
             yield clock
     finally:
         asyncio._set_running_loop(None)

@@ -11,7 +11,7 @@ from tests.sim.raft.member import Member
 from tests.sim.raft.schedule import simulation
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import SETTLE_S, World
-from tiflow.raft.library import Limits
+from tiflow.raft.consensus.library import Limits
 
 
 def _run_scenario(members: int, seed: int, script: Callable[[World], None]) -> None:

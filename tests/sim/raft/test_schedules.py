@@ -13,7 +13,7 @@ from tests.sim.raft.planted import PLANTS, Edit, _edited, planted
 from tests.sim.raft.runner import Task, attempt, disable_logging
 from tests.sim.raft.schedule import run
 from tests.sim.raft.stories import STORIES
-from tiflow.raft.core import Core
+from tiflow.raft.consensus.core import Core
 
 #: seeds that have found a bug, and a description of the bug
 REGRESSIONS = {}

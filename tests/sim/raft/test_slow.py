@@ -8,8 +8,8 @@ import pytest
 from tests.sim.raft.schedule import simulation
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import World
-from tiflow.raft.library import Limits
-from tiflow.raft.slowness import WINDOW_S
+from tiflow.raft.consensus.library import Limits
+from tiflow.raft.consensus.slowness import WINDOW_S
 
 STEP_S = 0.05
 

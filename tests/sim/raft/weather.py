@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from tiflow.raft.library import Limits
+from tiflow.raft.consensus.library import Limits
 
 #: range of the probability of a fault in one step, if the seed enables this kind
 RATES: Final[dict[str, tuple[float, float]]] = {

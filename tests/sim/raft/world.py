@@ -12,7 +12,7 @@ from tests.sim.raft.network import END, Network, Wire
 from tests.sim.raft.weather import Weather
 from tests.support.linearizability import find_anomaly, growing_list, picture
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.transport import PEER_TIMEOUT_S
+from tiflow.raft.network.transport import PEER_TIMEOUT_S
 
 EVENT_S = 1e-4  # virtual time between two events
 SETTLE_S = 60.0

@@ -9,7 +9,7 @@ from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
-from tiflow.raft.snapshot import HEAD, MAGIC
+from tiflow.raft.storage.snapshot import HEAD, MAGIC
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.snapshot import decode_head
 

@@ -5,7 +5,7 @@ from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.archive.copy import ArchiveCopy
 from tiflow.master.archive.values import Values
 from tiflow.meta.archive_file import ArchiveFile
-from tiflow.raft.core import Core
+from tiflow.raft.consensus.core import Core
 from tiflow.sched.apply import archive, checkpoints
 
 _WIPES = {"wipe": 0.005}

@@ -10,7 +10,7 @@ from tests.sim.storage.world import FAULTS, StorageWorld
 from tiflow.master.archive import checkpoints, values
 from tiflow.master.archive import copy as archive_copy
 from tiflow.meta import archive_file
-from tiflow.raft.library import Limits
+from tiflow.raft.consensus.library import Limits
 
 
 def run(seed, *, changes=None, steps=STEPS, trace=None):

@@ -14,7 +14,7 @@ import pytest
 from tests.system.deploy.tools import ENGINE, REPOSITORY, run, tool
 from tiflow.client.contexts import Context, read_config
 from tiflow.client.target import choose
-from tiflow.raft.identity import Identity, save_identity
+from tiflow.raft.storage.identity import Identity, save_identity
 
 COMPOSE = ENGINE / "docker-compose"
 SCRIPT = str(ENGINE / "run-engine.sh")

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from tests.support import strace
 from tests.support.cluster import Cluster
-from tiflow.raft import raft_pb2 as pb
-from tiflow.raft.direct import TICKET_BYTES
-from tiflow.raft.journal import MAGIC, Recovered, decode_record
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.network.direct import TICKET_BYTES
+from tiflow.raft.storage.journal import MAGIC, Recovered, decode_record
 
 NewCluster = Callable[..., Cluster]
 FSYNC_TAKES_US = 3_000  #: minimum duration of an fdatasync; a message that is sent too early is sent within this time
@@ -194,7 +194,7 @@ def test_no_vote_or_acknowledgement_is_sent_before_it_is_on_disk(new_cluster: Ne
 def test_masters_that_send_before_they_persist_are_detected(new_cluster: NewCluster, tmp_path: Path):
     patches = tmp_path / "patches"
     patches.mkdir()
-    patch = "import tiflow.raft.persist_first\ntiflow.raft.persist_first._PERSIST_FIRST = frozenset()\n"
+    patch = "import tiflow.raft.consensus.persist_first\ntiflow.raft.persist_first._PERSIST_FIRST = frozenset()\n"
     (patches / "sitecustomize.py").write_text(patch)
     repository = Path(__file__).parents[3]
 

@@ -17,7 +17,7 @@ from msgspec import Raw
 from tests.support.cluster import eventually
 from tests.system.security.probe import HARD_FILES
 from tests.system.security.target import TIMEOUT_S, Target
-from tiflow.raft import raft_pb2
+from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security import guest

@@ -12,7 +12,7 @@ from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.principals import named
 from tiflow.base.values import parse_address
-from tiflow.raft import raft_pb2, raft_pb2_grpc
+from tiflow.raft.wire import raft_pb2, raft_pb2_grpc
 from tiflow.security import certificates
 from tiflow.security.tls import Tls, open_channel
 

@@ -18,7 +18,7 @@ from msgspec import msgpack
 
 from tests.support.cluster import Cluster, channel_of, eventually
 from tiflow import Client, JobHandle
-from tiflow.raft import raft_pb2 as raft
+from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc

@@ -16,7 +16,7 @@ from msgspec.structs import fields, replace
 import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import named
-from tiflow.raft import raft_pb2
+from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.security import certificates

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import Cluster, eventually
-from tiflow.raft.journal import HEADER_BYTES
+from tiflow.raft.storage.journal import HEADER_BYTES
 
 NewCluster = Callable[..., Cluster]
 

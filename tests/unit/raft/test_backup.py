@@ -7,8 +7,8 @@ import pytest
 from tests.unit.raft.conftest import History, until
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.raft.backup import Backup, load, newest, read_member, restore, save
-from tiflow.raft.handshake import PROTOCOL, Greeting, pb, refusal
-from tiflow.raft.identity import read_identity
+from tiflow.raft.network.handshake import PROTOCOL, Greeting, pb, refusal
+from tiflow.raft.storage.identity import read_identity
 
 
 async def write(cluster, first, last):

@@ -4,7 +4,7 @@ import grpc
 import pytest
 
 from tests.unit.raft.conftest import until
-from tiflow.raft import channel
+from tiflow.raft.network import channel
 from tiflow.security import tls
 
 

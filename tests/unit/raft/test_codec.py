@@ -1,7 +1,7 @@
 import pytest
 
-from tiflow.raft import raft_pb2 as pb
-from tiflow.raft.codec import BadMessage, decode, encode
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.wire.codec import BadMessage, decode, encode
 
 MESSAGES = [
     {

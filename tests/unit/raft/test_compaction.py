@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.raft import conftest
 from tests.unit.raft.conftest import until
-from tiflow.raft.library import Limits
+from tiflow.raft.consensus.library import Limits
 
 TRIGGER_BYTES, ENTRY_BYTES, ENTRIES = 2 << 20, 8 << 10, 6_000
 RECORD_BYTES = 64  #: upper limit of the overhead per record

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.raft.conftest import until
 from tiflow.errors import FailedPrecondition
 from tiflow.raft import driver
-from tiflow.raft.identity import read_identity
+from tiflow.raft.storage.identity import read_identity
 
 
 async def formed(cluster):

@@ -10,9 +10,9 @@ import pytest
 from tests.unit.raft.conftest import SHORT_TIMEOUTS, until
 from tests.unit.raft.test_journal import indices, recovered
 from tiflow.errors import NoSpace, Unavailable
-from tiflow.raft.disk import DiskGuard, DiskSpace
-from tiflow.raft.journal import JournalFile, Record, Rotate, entry_record
-from tiflow.raft.writer import JournalWriter
+from tiflow.raft.storage.disk import DiskGuard, DiskSpace
+from tiflow.raft.storage.journal import JournalFile, Record, Rotate, entry_record
+from tiflow.raft.storage.writer import JournalWriter
 
 MIB = 1 << 20
 
@@ -118,7 +118,7 @@ def test_without_room_for_a_new_segment_the_current_one_is_continued(tmp_path, m
         path.with_suffix(".tmp").write_bytes(content[:5])
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("tiflow.raft.journal.write_atomically", full)
+    monkeypatch.setattr("tiflow.raft.storage.journal.write_atomically", full)
     file.write([Rotate((Record(3, 7, b"me"),), [entry]), entry_record((b"\x00b", 2, 1))])
     file.close()
 
@@ -210,7 +210,7 @@ async def test_a_snapshot_without_room_is_aborted_and_no_entry_is_lost(make_clus
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        patch.setattr("tiflow.raft.snapshot._SnapshotWriter.write", full)
+        patch.setattr("tiflow.raft.storage.snapshot._SnapshotWriter.write", full)
         with pytest.raises(Unavailable, match="no room for the snapshot"):
             await node.snapshot()
     assert not list((cluster.directory / "m1").glob("snapshot*"))

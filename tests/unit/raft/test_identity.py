@@ -5,7 +5,7 @@ import pytest
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.identity import Identity, form, load_identity, read_identity, save_identity
+from tiflow.raft.storage.identity import Identity, form, load_identity, read_identity, save_identity
 
 MEMBERS = ("m1", "m2", "m3")
 

@@ -2,7 +2,7 @@ import subprocess
 import sys
 
 from tiflow.raft.inspect import inspect
-from tiflow.raft.journal import BASE, INDEX, MAGIC, STATE, TRUNCATE, Record, _encode, entry_record
+from tiflow.raft.storage.journal import BASE, INDEX, MAGIC, STATE, TRUNCATE, Record, _encode, entry_record
 
 MIB = 1 << 20
 

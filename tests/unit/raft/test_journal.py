@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.raft.journal import (
+from tiflow.raft.storage.journal import (
     ENTRY,
     ENTRY_BYTES_MAX,
     INDEX,
@@ -24,7 +24,7 @@ from tiflow.raft.journal import (
     entry_record,
     is_torn,
 )
-from tiflow.raft.writer import JournalWriter
+from tiflow.raft.storage.writer import JournalWriter
 
 
 class Log:
@@ -134,7 +134,7 @@ def test_a_large_torn_write_is_detected_quickly(monkeypatch):
     payload = INDEX.pack(1) + Random(1).randbytes(ENTRY_BYTES_MAX)
     data = MAGIC + _encode(Record(ENTRY, 1, payload), 0)[:-1]
     decode_header = Mock(wraps=_decode_header)
-    monkeypatch.setattr("tiflow.raft.journal._decode_header", decode_header)
+    monkeypatch.setattr("tiflow.raft.storage.journal._decode_header", decode_header)
 
     assert is_torn(data, len(MAGIC))
 

@@ -16,9 +16,9 @@ import pysyncobj.serializer
 import pytest
 
 from tests.unit.raft.groups import PowerCut
-from tiflow.raft.journal import DropOlder, JournalDamaged, JournalFile, Rotate, decode_record, entry_record
-from tiflow.raft.library import Fatal
-from tiflow.raft.snapshot import SnapshotDamaged
+from tiflow.raft.storage.journal import DropOlder, JournalDamaged, JournalFile, Rotate, decode_record, entry_record
+from tiflow.raft.consensus.library import Fatal
+from tiflow.raft.storage.snapshot import SnapshotDamaged
 
 #: the library does not close its files
 pytestmark = [pytest.mark.tier(2), pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")]
@@ -209,7 +209,7 @@ for index in range(1, 10000):
 _FILL_OURS = """
 import sys
 from pathlib import Path
-from tiflow.raft.journal import JournalFile, entry_record
+from tiflow.raft.storage.journal import JournalFile, entry_record
 file = JournalFile(Path(sys.argv[1]))
 try:
     for index in range(1, 10000):

@@ -1,6 +1,6 @@
 import pytest
 
-from tiflow.raft.snapshot import SnapshotDamaged, SnapshotStore, read_snapshot
+from tiflow.raft.storage.snapshot import SnapshotDamaged, SnapshotStore, read_snapshot
 
 
 def inline(work, done):

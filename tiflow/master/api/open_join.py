@@ -22,7 +22,7 @@ from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
 from tiflow.master.auth.identity import Identity
 from tiflow.master.replica.proposer import Proposer
-from tiflow.raft.identity import read_identity
+from tiflow.raft.storage.identity import read_identity
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.sched.apply.access import HOUR_HAS_PASSED

@@ -34,7 +34,7 @@ from tiflow.meta.tables import reason
 from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
-from tiflow.raft.identity import DirectoryLock, Identity
+from tiflow.raft.storage.identity import DirectoryLock, Identity
 from tiflow.sched.apply.archive import ALL_JOBS
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
 from tiflow.sched.state.archived_jobs import ArchivedJobs

@@ -21,7 +21,7 @@ from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.master.auth.identity import DAYS
-from tiflow.raft.identity import read_identity
+from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.sched.state.limits import ClusterLimits

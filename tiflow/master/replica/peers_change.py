@@ -6,7 +6,7 @@ from shlex import quote
 from tiflow.config.master import MasterConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.identity import read_identity
+from tiflow.raft.storage.identity import read_identity
 
 
 def check_same_peers(config: MasterConfig) -> None:

@@ -6,7 +6,7 @@ import grpc
 
 from tiflow.base.grpc_channel import new_channel
 from tiflow.raft.api import Security
-from tiflow.raft.direct import MESSAGE_BYTES_MAX
+from tiflow.raft.network.direct import MESSAGE_BYTES_MAX
 
 CHANNEL_OPTIONS: Final = [
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),

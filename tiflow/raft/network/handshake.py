@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tiflow.raft import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2 as pb
 
 #: newest supported version. Increase it for messages that peers must understand, not for fields that they may ignore,
 #: and keep supporting the version of the previous release

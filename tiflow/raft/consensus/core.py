@@ -17,12 +17,12 @@ from pysyncobj import SyncObjConf
 from pysyncobj.transport import Transport
 
 from tiflow.raft.api import ExternalState, StateMachine
-from tiflow.raft.codec import NO_OP, REGULAR, Message
-from tiflow.raft.disk import is_no_space, is_shortage
-from tiflow.raft.journal import ENTRY_BYTES_MAX, Journal
-from tiflow.raft.library import FOLLOWER, LEADER, Fatal, Limits, Peer, Timing, now_s
-from tiflow.raft.replication import Replication
-from tiflow.raft.snapshot import Snapshot, SnapshotStore
+from tiflow.raft.wire.codec import NO_OP, REGULAR, Message
+from tiflow.raft.storage.disk import is_no_space, is_shortage
+from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, Journal
+from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Limits, Peer, Timing, now_s
+from tiflow.raft.consensus.replication import Replication
+from tiflow.raft.storage.snapshot import Snapshot, SnapshotStore
 
 log = structlog.get_logger()
 
@@ -51,7 +51,7 @@ class _NoPoller:
 
 
 class Core(Replication):
-    """The Raft state of a member. `transport` is a tiflow.raft.persist_first.HeldTransport."""
+    """The Raft state of a member. `transport` is a tiflow.raft.consensus.persist_first.HeldTransport."""
 
     def __init__(
         self,

@@ -2,7 +2,7 @@
 """Client and server classes corresponding to protobuf-defined services."""
 import grpc
 
-from tiflow.raft import raft_pb2 as tiflow_dot_raft_dot_raft__pb2
+from tiflow.raft.wire import raft_pb2 as tiflow_dot_raft_dot_wire_dot_raft__pb2
 
 
 class RaftStub(object):
@@ -16,18 +16,18 @@ class RaftStub(object):
         """
         self.Introduce = channel.unary_unary(
                 '/tiflow.raft.v1.Raft/Introduce',
-                request_serializer=tiflow_dot_raft_dot_raft__pb2.Hello.SerializeToString,
-                response_deserializer=tiflow_dot_raft_dot_raft__pb2.Introduction.FromString,
+                request_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.SerializeToString,
+                response_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Introduction.FromString,
                 )
         self.Stream = channel.stream_stream(
                 '/tiflow.raft.v1.Raft/Stream',
-                request_serializer=tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
-                response_deserializer=tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
+                request_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.SerializeToString,
+                response_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.FromString,
                 )
         self.Identify = channel.unary_unary(
                 '/tiflow.raft.v1.Raft/Identify',
-                request_serializer=tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.SerializeToString,
-                response_deserializer=tiflow_dot_raft_dot_raft__pb2.Hello.FromString,
+                request_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.IdentifyRequest.SerializeToString,
+                response_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.FromString,
                 )
 
 
@@ -47,7 +47,7 @@ class RaftServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """which process answers at this address (raft/copies.py)
+        """which process answers at this address (raft/network/copies.py)
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -58,18 +58,18 @@ def add_RaftServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Introduce': grpc.unary_unary_rpc_method_handler(
                     servicer.Introduce,
-                    request_deserializer=tiflow_dot_raft_dot_raft__pb2.Hello.FromString,
-                    response_serializer=tiflow_dot_raft_dot_raft__pb2.Introduction.SerializeToString,
+                    request_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.FromString,
+                    response_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Introduction.SerializeToString,
             ),
             'Stream': grpc.stream_stream_rpc_method_handler(
                     servicer.Stream,
-                    request_deserializer=tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
-                    response_serializer=tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
+                    request_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.FromString,
+                    response_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.SerializeToString,
             ),
             'Identify': grpc.unary_unary_rpc_method_handler(
                     servicer.Identify,
-                    request_deserializer=tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.FromString,
-                    response_serializer=tiflow_dot_raft_dot_raft__pb2.Hello.SerializeToString,
+                    request_deserializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.IdentifyRequest.FromString,
+                    response_serializer=tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -93,8 +93,8 @@ class Raft(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/tiflow.raft.v1.Raft/Introduce',
-            tiflow_dot_raft_dot_raft__pb2.Hello.SerializeToString,
-            tiflow_dot_raft_dot_raft__pb2.Introduction.FromString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.SerializeToString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.Introduction.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -110,8 +110,8 @@ class Raft(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.stream_stream(request_iterator, target, '/tiflow.raft.v1.Raft/Stream',
-            tiflow_dot_raft_dot_raft__pb2.Batch.SerializeToString,
-            tiflow_dot_raft_dot_raft__pb2.Batch.FromString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.SerializeToString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.Batch.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -127,7 +127,7 @@ class Raft(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/tiflow.raft.v1.Raft/Identify',
-            tiflow_dot_raft_dot_raft__pb2.IdentifyRequest.SerializeToString,
-            tiflow_dot_raft_dot_raft__pb2.Hello.FromString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.IdentifyRequest.SerializeToString,
+            tiflow_dot_raft_dot_wire_dot_raft__pb2.Hello.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

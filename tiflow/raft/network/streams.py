@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from tiflow.raft import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2 as pb
 
 BATCH_BYTES_MAX: Final = 4 << 20  # waiting batches are merged up to this size
 

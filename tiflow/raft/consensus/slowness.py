@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from tiflow.raft.library import now_s
+from tiflow.raft.consensus.library import now_s
 
 DELAY_MIN_S: Final = 0.2  # the default timeouts tolerate shorter delays
 DELAY_MAX_S: Final = 5.0  # so that failures are still detected, whatever a peer reports

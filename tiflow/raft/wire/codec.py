@@ -6,7 +6,7 @@ one message) and everything that pysyncobj would pickle.
 
 from typing import Any
 
-from tiflow.raft import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2 as pb
 
 Message = dict[str, Any]
 

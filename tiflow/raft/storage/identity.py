@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.journal import write_atomically
+from tiflow.raft.storage.journal import write_atomically
 
 FILE_NAME: Final = "identity.json"
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 
 from tiflow.daemon.metrics import Histogram
-from tiflow.raft.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
-from tiflow.raft.journal import JournalFile, Op
+from tiflow.raft.storage.disk import MEASURE_INTERVAL_S, RETRY_S, DiskGuard, is_no_space
+from tiflow.raft.storage.journal import JournalFile, Op
 
 #: time for which the event loop may block for a write; on a busy machine, a wakeup from the writer takes longer
 WAIT_S: Final = 0.002
