@@ -13,6 +13,7 @@ from html import escape
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from tiflow import errors
 from tiflow.client.tally import ROWS_MAX, Row, Tally
 from tiflow.errors import OutcomeUnknown, Unavailable
 from tiflow.spec.failures import describe
