@@ -21,8 +21,8 @@ from tiflow import (
     log,  # noqa: F401  imported first, as in masters
 )
 from tiflow.raft.api import Member
-from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.network.transport import SERVER_OPTIONS
+from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.security.tls import Tls, add_port
 
 KEYS = 10_000

@@ -73,7 +73,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "or group.held or", "or"),
     # projects
     ("plan/planner.py", "            self._reserve(priority)\n", ""),
-    ("plan/planner.py", "weights = [self._state.project(name).weight for name in names]", "weights = [1 for _ in names]"),
+    (
+        "plan/planner.py",
+        "weights = [self._state.project(name).weight for name in names]",
+        "weights = [1 for _ in names]",
+    ),
     ("plan/planner.py", "if at >= priority]", "]"),
     ("plan/planner.py", "active / (1 + self._depth(uid, group.name))", "active"),
     ("plan/planner.py", "max(1, self._slots // jobs) - job_tasks.running", "10_000"),
@@ -90,7 +94,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/pools.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
     ("apply/pools.py", "spec_bytes - dropped_bytes)", "spec_bytes)"),
     ("apply/schedules.py", "    check_specs(state,", "    (lambda *_: None)(state,"),
-    ("state/commit.py", "self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes", "self.steps.remove(job.uid)"),
+    (
+        "state/commit.py",
+        "self.steps.remove(job.uid) - known.spec_bytes - known.added_bytes",
+        "self.steps.remove(job.uid)",
+    ),
     ("state/commit.py", " + job.added_bytes - old.spec_bytes - old.added_bytes", " - old.spec_bytes"),
     ("state/commit.py", " - old.spec_bytes - old.added_bytes", " - job.spec_bytes - old.added_bytes"),
     # schedules
@@ -187,7 +195,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("apply/tasks.py", "(executor.uid,) if healthy else (*placement.lost_on", "(*placement.lost_on"),
     ("apply/tasks.py", ".placed_at_ms >= limits.lost_reset_ms", ".placed_at_ms > limits.lost_reset_ms"),
     ("apply/tasks.py", "healthy = placement.uid in state.framework and", "healthy ="),
-    ("state/limits.py", " >= self.lost_executors_max or len(lost_on) >= self.losses_max", " >= self.lost_executors_max"),
+    (
+        "state/limits.py",
+        " >= self.lost_executors_max or len(lost_on) >= self.losses_max",
+        " >= self.lost_executors_max",
+    ),
     ("state/limits.py", "len(set(lost_on)) >= self.lost_executors_max or ", ""),
     ("apply/tasks.py", "    if group.closed or not bits:\n        return\n    if not again", "    if not again"),
     ("apply/tasks.py", "return 0 if healthy else placement.failures", "return 0"),
@@ -210,7 +222,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     # jobs
     ("apply/jobs.py", "and existing.token == token:", "and existing.spec == spec:"),
     ("apply/jobs.py", "if state.now_ms - token_at_ms > limits.submit_window_ms:", "if False:"),
-    ("apply/jobs.py", "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:", "if True:"),
+    (
+        "apply/jobs.py",
+        "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
+        "if True:",
+    ),
     (
         "apply/jobs.py",
         "if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:",
@@ -262,7 +278,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/commit.py", "                self.closing.pop(row.uid, None)\n", "                pass\n"),
     ("state/commit.py", "for uid, _ in draft.closed if uid in self.of_job)", "for uid, _ in draft.closed)"),
     ("state/commit.py", "            self._set_alarm(retry.due_at_ms)\n", ""),
-    ("state/commit.py", "            self.alarm_set.discard(heappop(self.alarms))\n", "            heappop(self.alarms)\n"),
+    (
+        "state/commit.py",
+        "            self.alarm_set.discard(heappop(self.alarms))\n",
+        "            heappop(self.alarms)\n",
+    ),
     ("state/commit.py", "            heappop(self.deadlines)\n", "            break\n"),
     ("state/commit.py", "if len(self.deadlines) > 4 * len(self.jobs) + _STALE_DUES_MAX:", "if False:"),
     ("plan/duties.py", "(now_ms + 1, 0))\n    late", "(now_ms, 0))\n    late"),
@@ -294,7 +314,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/snapshot.py", "    state.rebuild_indexes()\n", ""),
     ("state/snapshot.py", '= ("left", "started", "revoked", "blocked")', '= ("left", "started")'),
     # the plan
-    ("plan/candidates.py", "or not executor.alive or executor.name in state.drains", "or executor.name in state.drains"),
+    (
+        "plan/candidates.py",
+        "or not executor.alive or executor.name in state.drains",
+        "or executor.name in state.drains",
+    ),
     ("plan/candidates.py", "or not executor.alive or executor.name in state.drains", "or not executor.alive"),
     ("plan/candidates.py", "min(share, demand.allowed_on(room.executor, most))", "min(share, UNLIMITED)"),
     ("plan/candidates.py", "self.per_executor.get(executor.uid, 0) + count", "count"),
@@ -315,7 +339,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
         "needed_at_once(smaller, slots - count) <= capacity",
         "needed_at_once(smaller, slots - count) < capacity",
     ),
-    ("state/room.py", "unless_given = UNLIMITED if resource in UNLIMITED_UNLESS_GIVEN else 0", "unless_given = UNLIMITED"),
+    (
+        "state/room.py",
+        "unless_given = UNLIMITED if resource in UNLIMITED_UNLESS_GIVEN else 0",
+        "unless_given = UNLIMITED",
+    ),
     ("state/commit.py", "load[amount] = load.get(amount, 0) + change", "load[amount] = load.get(amount, 0) + 1"),
     # drains
     ("apply/executors.py", "min(deadlines, default=0)", "max(deadlines, default=0)"),
@@ -333,7 +361,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("state/room.py", "min(target, room_max(state, executor)) - running", "min(target, room_max(state, executor))"),
     ("plan/planner.py", "stop == retry.index and _same_history(pending, retry)", "stop == retry.index"),
     ("plan/planner.py", "for priority in sorted(queues, reverse=True)", "for priority in sorted(queues)"),
-    ("plan/candidates.py", "min(_slots_or_backlog(top, pack), share_max, left)", "min(max(1, -top[1]), share_max, left)"),
+    (
+        "plan/candidates.py",
+        "min(_slots_or_backlog(top, pack), share_max, left)",
+        "min(max(1, -top[1]), share_max, left)",
+    ),
     ("plan/planner.py", "share = max(1, left // self._count)", "share = left"),
     ("plan/planner.py", "    if ends[-1] <= min(budget, PLACES_MAX):\n", "    if True:\n"),
     ("plan/planner.py", "min(count, state.limits.placement_tasks_max)", "count"),
@@ -430,7 +462,11 @@ MUTANTS: tuple[tuple[str, str, str], ...] = (
     ("plan/candidates.py", "count -= room.backlog_slots", "count -= room.executor.slots"),
     ("plan/planner.py", "            hold_slots(self._state, self._rooms, self._depth)\n", "            pass\n"),
     ("plan/explain.py", "        hold_slots(state, rooms.values(), depth)\n", "        pass\n"),
-    ("state/room.py", "self.backlog_slots - count if self.backlog_slots > count else 0", "self.backlog_slots - count"),
+    (
+        "state/room.py",
+        "self.backlog_slots - count if self.backlog_slots > count else 0",
+        "self.backlog_slots - count",
+    ),
 )
 
 

@@ -17,5 +17,6 @@ core applies it, and the node returns the reply of the state machine to the call
 Two modules work on files instead of a running node: `backup` writes and restores backups, and `inspect` reads the
 data directory of a stopped master.
 
-Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014). docs/pysyncobj.md lists what we replace in pysyncobj.
+Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014).
+docs/pysyncobj.md lists what we replace in pysyncobj.
 """

@@ -19,10 +19,10 @@ from msgspec import Struct
 from tiflow.base.files import sync_directory
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.raft.api import NodeStatus, StateMachine
-from tiflow.raft.wire.codec import REGULAR
 from tiflow.raft.storage.identity import DirectoryLock, Identity, read_identity, save_identity
 from tiflow.raft.storage.journal import JournalFile, initial_records, write_atomically
 from tiflow.raft.storage.snapshot import read_snapshot, write_snapshot
+from tiflow.raft.wire.codec import REGULAR
 
 MAGIC: Final = b"TIFBAK01"
 HEAD: Final = b"TIFHEAD1"  #: prefix of the first part of a streamed backup

@@ -19,13 +19,15 @@ import structlog
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.network import copies
 from tiflow.raft.api import ExternalState, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import Core
-from tiflow.raft.storage.disk import DiskGuard
+from tiflow.raft.consensus.library import Fatal, Limits, Peer, Timing, now_s
+from tiflow.raft.network import copies
 from tiflow.raft.network.handlers import RaftHandlers
 from tiflow.raft.network.handshake import Greeting
+from tiflow.raft.network.transport import PeerTransport, RaftServicer
+from tiflow.raft.storage.disk import DiskGuard
 from tiflow.raft.storage.identity import (
     FILE_NAME,
     DirectoryLock,
@@ -38,9 +40,7 @@ from tiflow.raft.storage.identity import (
     save_identity,
 )
 from tiflow.raft.storage.journal import Journal, JournalFile
-from tiflow.raft.consensus.library import Fatal, Limits, Peer, Timing, now_s
 from tiflow.raft.storage.snapshot import SnapshotStore
-from tiflow.raft.network.transport import PeerTransport, RaftServicer
 from tiflow.raft.storage.writer import JournalWriter
 
 log = structlog.get_logger()

@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.raft.storage import snapshot as snapshots
-from tiflow.raft.wire.codec import REGULAR
 from tiflow.raft.storage.identity import FILE_NAME, decode_identity
 from tiflow.raft.storage.journal import (
     BASE,
@@ -32,6 +31,7 @@ from tiflow.raft.storage.journal import (
     decode_record,
     is_torn,
 )
+from tiflow.raft.wire.codec import REGULAR
 
 KINDS: Final = {ENTRY: "entry", TRUNCATE: "truncate", STATE: "vote", COMMIT: "commit", BASE: "snapshot"}
 _READ_BYTES = 1 << 20

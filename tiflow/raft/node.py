@@ -1,7 +1,7 @@
 """The public interface of consensus: `RaftNode` offers proposals, linearizable reads, status and leadership transfer.
 
 Entries are bytes, and are applied to the state machine once a majority has them on disk. driver.py contains the event
-handling of a node, core.py the Raft algorithm.
+handling of a node, consensus/core.py the Raft algorithm.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ from tiflow.errors import (
 from tiflow.raft.api import ExternalState, Member, NodeStatus, PeerStatus, Security, StateMachine
 from tiflow.raft.config import RaftConfig
 from tiflow.raft.consensus.core import ProposalFailure
+from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 from tiflow.raft.driver import Driver
 from tiflow.raft.storage.journal import ENTRY_BYTES_MAX
-from tiflow.raft.consensus.library import CANDIDATE, LEADER, Peer, now_s
 
 __all__ = ["RaftConfig", "RaftNode", "ReadStart"]
 

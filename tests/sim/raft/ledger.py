@@ -6,8 +6,8 @@ step.
 
 from typing import Any
 
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.storage.journal import Journal, Recovered
+from tiflow.raft.wire import raft_pb2 as pb
 
 
 class Violation(AssertionError):

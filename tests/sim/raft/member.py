@@ -15,10 +15,10 @@ from tests.sim.raft.ledger import Ledger, WatchedJournal
 from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.network import Network, SimTransport
 from tiflow.raft import api
-from tiflow.raft.storage.disk import DiskGuard
-from tiflow.raft.storage.journal import JournalFile, Op, Record
 from tiflow.raft.consensus.library import LEADER, Limits, Peer
 from tiflow.raft.node import RaftConfig, RaftNode
+from tiflow.raft.storage.disk import DiskGuard
+from tiflow.raft.storage.journal import JournalFile, Op, Record
 from tiflow.raft.storage.snapshot import SnapshotStore
 
 SLICE_BYTES = 50

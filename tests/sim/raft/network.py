@@ -13,10 +13,10 @@ from typing import Any
 from tests.sim.raft.ledger import Ledger
 from tests.sim.raft.loop import Clock
 from tests.sim.raft.weather import Weather
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.replication import BACKLOG_BYTES_MAX
 from tiflow.raft.network.transport import PeerTransport
+from tiflow.raft.wire import raft_pb2 as pb
 
 Wire = tuple[str, str]
 

@@ -16,13 +16,13 @@ import pysyncobj
 from msgspec import Struct
 
 from tiflow.raft.consensus.core import Core
-from tiflow.raft.driver import Driver
 from tiflow.raft.consensus.election import Election
-from tiflow.raft.storage.journal import JournalFile, Recovered
 from tiflow.raft.consensus.library import Limits
-from tiflow.raft.node import RaftNode
 from tiflow.raft.consensus.persist_first import HeldTransport
 from tiflow.raft.consensus.replication import Replication
+from tiflow.raft.driver import Driver
+from tiflow.raft.node import RaftNode
+from tiflow.raft.storage.journal import JournalFile, Recovered
 from tiflow.raft.storage.snapshot import SnapshotStore, _SnapshotWriter
 
 

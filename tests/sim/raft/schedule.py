@@ -11,10 +11,10 @@ import pysyncobj.syncobj
 from msgspec import Struct
 
 import tiflow.base.files
-import tiflow.raft.storage.disk
 import tiflow.raft.consensus.election
-import tiflow.raft.storage.journal
 import tiflow.raft.consensus.slowness
+import tiflow.raft.storage.disk
+import tiflow.raft.storage.journal
 import tiflow.raft.storage.snapshot
 from tests.sim.raft.disk import SECTOR_BYTES, SimOs, SimPath
 from tests.sim.raft.loop import Clock

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from tests.support import strace
 from tests.support.cluster import Cluster
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.network.direct import TICKET_BYTES
 from tiflow.raft.storage.journal import MAGIC, Recovered, decode_record
+from tiflow.raft.wire import raft_pb2 as pb
 
 NewCluster = Callable[..., Cluster]
 FSYNC_TAKES_US = 3_000  #: minimum duration of an fdatasync; a message that is sent too early is sent within this time

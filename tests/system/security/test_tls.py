@@ -16,9 +16,9 @@ import tiflow
 from tests.support.cluster import Cluster, eventually
 from tests.support.principals import named
 from tiflow.errors import PermissionDenied, Unavailable
+from tiflow.raft.network.handshake import PROTOCOL
 from tiflow.raft.wire import raft_pb2 as raft
 from tiflow.raft.wire import raft_pb2_grpc
-from tiflow.raft.network.handshake import PROTOCOL
 from tiflow.rpc import api
 from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
 from tiflow.sched.state.commands import FORMAT

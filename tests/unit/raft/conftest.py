@@ -11,8 +11,8 @@ import pytest
 
 from tests.unit.raft.groups import OurGroup, PlainGroup, patch_clock
 from tiflow.raft.api import Member
-from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.raft.network.transport import SERVER_OPTIONS
+from tiflow.raft.node import RaftConfig, RaftNode
 
 #: long timeouts, because the nodes of a test share one event loop: while it or the machine is busy, they receive no
 #: messages, and would depose a healthy leader

@@ -16,12 +16,12 @@ from pysyncobj.journal import FileJournal
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.consensus.core import Core
-from tiflow.raft.storage.journal import Journal, JournalFile, Record
 from tiflow.raft.consensus.library import LEADER, Limits, Peer, Timing
 from tiflow.raft.consensus.persist_first import HeldTransport
+from tiflow.raft.storage.journal import Journal, JournalFile, Record
 from tiflow.raft.storage.snapshot import SnapshotStore
+from tiflow.raft.wire import raft_pb2 as pb
 
 NEVER = 10**9
 STEP_S = 0.11  # a little more than a heartbeat

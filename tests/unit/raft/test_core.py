@@ -1,8 +1,8 @@
 import pytest
 
-from tiflow.raft.wire import raft_pb2 as pb
-from tiflow.raft.network.handshake import PROTOCOL, Greeting, refusal
 from tiflow.raft.consensus.library import AUDITED_VERSION, check_library
+from tiflow.raft.network.handshake import PROTOCOL, Greeting, refusal
+from tiflow.raft.wire import raft_pb2 as pb
 
 OURS = Greeting("c1", "m1", ("m1=h:1", "m2=h:2"), False, 3)
 

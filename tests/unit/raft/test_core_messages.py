@@ -3,9 +3,9 @@
 import pytest
 
 from tests.unit.raft.groups import OurGroup, patch_clock
+from tiflow.raft.consensus.replication import BATCH_S
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage
-from tiflow.raft.consensus.replication import BATCH_S
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from msgspec import structs
 from tests.unit.raft.conftest import until
 from tiflow.errors import FailedPrecondition
 from tiflow.raft.network import direct, transport
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.network.direct import TICKET_BYTES, Connection, Listener, connect
+from tiflow.raft.wire import raft_pb2 as pb
 
 HELLO = pb.Batch(hello=pb.Hello(name="m1"))
 

@@ -16,8 +16,8 @@ import pysyncobj.serializer
 import pytest
 
 from tests.unit.raft.groups import PowerCut
-from tiflow.raft.storage.journal import DropOlder, JournalDamaged, JournalFile, Rotate, decode_record, entry_record
 from tiflow.raft.consensus.library import Fatal
+from tiflow.raft.storage.journal import DropOlder, JournalDamaged, JournalFile, Rotate, decode_record, entry_record
 from tiflow.raft.storage.snapshot import SnapshotDamaged
 
 #: the library does not close its files

@@ -12,9 +12,9 @@ import pytest
 from pysyncobj import SyncObjConf
 
 from tests.unit.raft.groups import History, PlainMachine
+from tiflow.raft.consensus.library import Fatal, Limits
 from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.codec import BadMessage, decode
-from tiflow.raft.consensus.library import Fatal, Limits
 
 #: the library does not close its files
 pytestmark = [pytest.mark.tier(2), pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")]

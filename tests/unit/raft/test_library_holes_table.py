@@ -27,5 +27,5 @@ def test_each_replacement_exists_in_the_listed_file():
 
     assert len(replacements) >= len(ROWS)
     for file, name in replacements:
-        path = ROOT / "tiflow" / file if "/" in file else ROOT / "tiflow" / "raft" / file
+        path = ROOT / "tiflow" / file
         assert re.search(rf"\b{name}\b", path.read_text()), f"{name} is not in {file}"

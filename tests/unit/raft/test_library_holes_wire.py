@@ -29,10 +29,10 @@ from tests.support.principals import named
 from tests.unit.raft.conftest import History, until
 from tests.unit.raft.groups import Clock, PlainGroup, patch_clock
 from tiflow.errors import ResourceExhausted
-from tiflow.raft.network import handshake, transport
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.api import Member
+from tiflow.raft.network import handshake, transport
 from tiflow.raft.node import PROPOSALS_MAX, RaftConfig, RaftNode
+from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.wire.raft_pb2_grpc import RaftStub
 from tiflow.security import certificates
 from tiflow.security.tls import Tls, add_port

@@ -14,10 +14,10 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.raft.api import Member
-from tiflow.raft.storage.identity import Identity, save_identity
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, JournalDamaged
 from tiflow.raft.consensus.library import Fatal
 from tiflow.raft.network.transport import PeerTransport
+from tiflow.raft.storage.identity import Identity, save_identity
+from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, JournalDamaged
 
 
 async def propose(node, *entries):

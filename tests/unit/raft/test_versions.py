@@ -7,12 +7,12 @@ import grpc
 import pytest
 
 from tests.unit.raft.conftest import History, until
-from tiflow.raft.network import handshake, transport
-from tiflow.raft.wire import raft_pb2_grpc
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.api import Member
+from tiflow.raft.network import handshake, transport
 from tiflow.raft.network.handshake import PROTOCOL, Greeting, refusal
 from tiflow.raft.node import RaftConfig, RaftNode
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2_grpc
 
 OURS = Greeting("c1", "m1", ("m1=h:1", "m2=h:2"), False, 3)
 TOO_NEW = {"protocol": PROTOCOL + 2, "protocol_oldest": PROTOCOL + 1}

@@ -22,8 +22,8 @@ from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
 from tiflow.master.auth.identity import Identity
 from tiflow.master.replica.proposer import Proposer
-from tiflow.raft.storage.identity import read_identity
 from tiflow.raft.node import RaftNode
+from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.sched.apply.access import HOUR_HAS_PASSED
 from tiflow.sched.apply.machine import Machine

@@ -17,12 +17,12 @@ from pysyncobj import SyncObjConf
 from pysyncobj.transport import Transport
 
 from tiflow.raft.api import ExternalState, StateMachine
-from tiflow.raft.wire.codec import NO_OP, REGULAR, Message
-from tiflow.raft.storage.disk import is_no_space, is_shortage
-from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, Journal
 from tiflow.raft.consensus.library import FOLLOWER, LEADER, Fatal, Limits, Peer, Timing, now_s
 from tiflow.raft.consensus.replication import Replication
+from tiflow.raft.storage.disk import is_no_space, is_shortage
+from tiflow.raft.storage.journal import ENTRY_BYTES_MAX, Journal
 from tiflow.raft.storage.snapshot import Snapshot, SnapshotStore
+from tiflow.raft.wire.codec import NO_OP, REGULAR, Message
 
 log = structlog.get_logger()
 

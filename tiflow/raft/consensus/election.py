@@ -7,10 +7,10 @@ import structlog
 from pysyncobj import SyncObj
 from pysyncobj.transport import Transport
 
-from tiflow.raft.wire.codec import Message
-from tiflow.raft.storage.journal import Journal
 from tiflow.raft.consensus.library import CANDIDATE, DISK_STALL_S, FOLLOWER, LEADER, Peer, Timing, now_s
+from tiflow.raft.storage.journal import Journal
 from tiflow.raft.storage.snapshot import SnapshotStore
+from tiflow.raft.wire.codec import Message
 
 log = structlog.get_logger()
 

@@ -5,11 +5,11 @@ from typing import Final
 
 from pysyncobj.transport import Transport
 
-from tiflow.raft.wire import raft_pb2 as pb
-from tiflow.raft.wire.codec import Message, decode, encode
-from tiflow.raft.storage.journal import Journal
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.slowness import Slowness
+from tiflow.raft.storage.journal import Journal
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.wire.codec import Message, decode, encode
 
 # Types of messages that depend on the journal. A leader's appends do not: it counts its own copy only when durable.
 _PERSIST_FIRST: Final = frozenset({"request_vote", "response_vote", "next_node_idx"})

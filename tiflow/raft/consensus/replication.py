@@ -9,11 +9,11 @@ Source: the "thrifty" variant in Moraru et al., "There is more consensus in egal
 
 from typing import Final
 
-from tiflow.raft.wire.codec import BadMessage, Message
-from tiflow.raft.storage.disk import is_shortage
 from tiflow.raft.consensus.election import Election
-from tiflow.raft.storage.journal import Entry
 from tiflow.raft.consensus.library import LEADER, Fatal, Limits, Peer, now_s
+from tiflow.raft.storage.disk import is_shortage
+from tiflow.raft.storage.journal import Entry
+from tiflow.raft.wire.codec import BadMessage, Message
 
 BATCH_S: Final = 0.01  # interval of appends to the followers that are not needed for a majority
 APPEND_ENTRIES_MAX: Final = 2048

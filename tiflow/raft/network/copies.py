@@ -13,10 +13,10 @@ from typing import Final
 import grpc
 
 from tiflow.errors import TiflowError
-from tiflow.raft.wire import raft_pb2 as pb
-from tiflow.raft.wire import raft_pb2_grpc
 from tiflow.raft.api import Member, Security
 from tiflow.raft.network.channel import open_channel
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2_grpc
 
 LOCATION_CHARS_MAX: Final = 200
 

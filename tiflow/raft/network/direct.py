@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError
 
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.api import Security
+from tiflow.raft.wire import raft_pb2 as pb
 
 log = structlog.get_logger()
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.network.transport import HELLO_BYTES_MAX, RaftServicer
+from tiflow.raft.wire import raft_pb2 as pb
 
 _FIRST_BYTES_MAX: Final = 2 * HELLO_BYTES_MAX
 

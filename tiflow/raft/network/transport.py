@@ -18,18 +18,18 @@ import grpc
 import structlog
 
 from tiflow.errors import TiflowError
-from tiflow.raft.network import copies
-from tiflow.raft.wire import raft_pb2_grpc
-from tiflow.raft.wire import raft_pb2 as pb
 from tiflow.raft.api import Member, Security
-from tiflow.raft.network.channel import open_channel
-from tiflow.raft.wire.codec import BadMessage
-from tiflow.raft.network.direct import MESSAGE_BYTES_MAX, TICKET_BYTES, Connection, Listener, connect
-from tiflow.raft.network.handshake import Greeting, refusal
-from tiflow.raft.storage.journal import Journal
 from tiflow.raft.consensus.library import Peer
 from tiflow.raft.consensus.persist_first import HeldTransport
+from tiflow.raft.network import copies
+from tiflow.raft.network.channel import open_channel
+from tiflow.raft.network.direct import MESSAGE_BYTES_MAX, TICKET_BYTES, Connection, Listener, connect
+from tiflow.raft.network.handshake import Greeting, refusal
 from tiflow.raft.network.streams import GrpcStream, Stream
+from tiflow.raft.storage.journal import Journal
+from tiflow.raft.wire import raft_pb2 as pb
+from tiflow.raft.wire import raft_pb2_grpc
+from tiflow.raft.wire.codec import BadMessage
 
 log = structlog.get_logger()
 
