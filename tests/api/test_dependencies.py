@@ -59,7 +59,7 @@ def test_waiting_and_skipped_tasks_are_shown_with_the_reason(cluster: Cluster, t
             (
                 GroupSpec("first", Command(("sh", "-c", script)), retry=once),
                 GroupSpec("second", Command(("true",)), 2, after=(After("first"),)),
-                GroupSpec("last", Command(("true",)), after=(After("second", "completion"),)),
+                GroupSpec("last", Command(("true",)), after=(After("second", "always"),)),
             ),
         )
     )

@@ -253,7 +253,7 @@ outputs = ["*"]
 name = "upper"
 argv = ["sh", "-c", "cat extract/*/raw | tr a-z A-Z > text"]
 count = 4
-after = [{group = "extract", on = "completion"}]
+after = [{group = "extract", on = "always"}]
 inputs = [{group = "extract", same-index = true}]
 outputs = ["text"]
 
@@ -261,7 +261,7 @@ outputs = ["text"]
 name = "join"
 function = "joining:join"
 working-dir = "."
-after = [{group = "extract", on = "completion"}, "upper"]
+after = [{group = "extract", on = "always"}, "upper"]
 inputs = [{group = "upper"}, {group = "extract"}]
 """
 JOINING = """

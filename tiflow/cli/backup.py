@@ -162,7 +162,6 @@ def restore(
 
 
 def facts(made: "Backup", state: "State") -> dict[str, Any]:
-    elsewhere = "in a database" if state.format > 2 else "in a database, or in metadata.db of the leader"
     return {
         "cluster_id": made.cluster_id,
         "from_member": made.member,
@@ -171,7 +170,7 @@ def facts(made: "Backup", state: "State") -> dict[str, Any]:
         "revision": state.revision,
         "jobs": len(state.jobs),
         "executors": len(state.executors),
-        "archive_and_checkpoints": "included" if state.storage.place == "masters" else f"not included: {elsewhere}",
+        "archive_and_checkpoints": "included" if state.storage.place == "masters" else f"not included: {"in a database"}",
     }
 
 

@@ -3,12 +3,12 @@
 Records are immutable and compared by content.
 """
 
-from typing import Annotated, ClassVar, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 from tiflow.spec.rules import Between, Id, Length, OneOf, OptionalId
 
 Millis: TypeAlias = int  #: milliseconds; since the Unix epoch if the name ends in `at_ms` or `now_ms`
@@ -97,9 +97,9 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     python: str = ""  #: as in Call; "" allows any version
     cloudpickle: str = ""  #: as in Call
     #: whether this is the function of `tiflow.job`, or a step of it; the item has its arguments (`tiflow.spec.steps`)
-    durable: Annotated[bool, Since(5)] = False
+    durable: bool = False
     #: of a durable job, and instead of `main` (`spec.python.code`); a blob is among the attachments
-    code: Annotated[bytes | Blob, Since(5)] = b""
+    code: bytes | Blob = b""
 
 
 class Call(Record, frozen=True, tag="call", tag_field="work"):
@@ -229,11 +229,9 @@ class After(Record, frozen=True):
     """A dependency on another group of the job, which has to end first."""
 
     group: str
-    #: success: all tasks of the other group have to succeed; always, or its older name completion: they only have to
-    #: end; failure: this group or another one with "failure" has to fail, or be skipped because of a failure
-    on: Annotated[str, OneOf(("success", "failure", "always", "completion")), Since(5, ("failure", "always"))] = (
-        "success"
-    )
+    #: success: all tasks of the other group have to succeed; always: they only have to end;
+    #: failure: this group or another one with "failure" has to fail, or be skipped because of a failure
+    on: Annotated[str, OneOf(("success", "failure", "always"))] = "success"
 
 
 class Limits(Record, frozen=True):
@@ -311,8 +309,6 @@ class Packages(Record, frozen=True):
 class Cause(Record, frozen=True):
     """What has started a job of `on_failure` or `on_success`. Its times are 0 if they do not apply."""
 
-    since: ClassVar[int] = 5
-
     state: str  #: Failed or Finished; NotStarted if a schedule could not start its job
     job_id: str = ""
     error: str = ""
@@ -349,11 +345,11 @@ class GroupSpec(Record, frozen=True):
     items_glob: str = ""
     items_file: str = ""  #: absolute path of a file whose lines are the items; also read later
     #: environment variables whose values are secret, and where these are: PROJECT/NAME, or file:PATH on the executor
-    secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX), Since(5)] = {}
-    attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX), Since(5)] = ()  #: see `Attachment`
-    files: Annotated[Files | None, Since(5)] = None  #: files of the client that tasks get
-    packages: Annotated[Packages | None, Since(5)] = None  #: None: tasks run in the environment of their executor
-    cause: Annotated[Cause | None, Since(5)] = None  #: set by the masters in follow-ups; tasks get it in TIFLOW_EVENT
+    secrets: Annotated[dict[str, str], Length(0, SECRETS_MAX)] = {}
+    attachments: Annotated[tuple[Attachment, ...], Length(0, ATTACHMENTS_MAX)] = ()  #: see `Attachment`
+    files: Files | None = None  #: files of the client that tasks get
+    packages: Packages | None = None  #: None: tasks run in the environment of their executor
+    cause: Cause | None = None  #: set by the masters in follow-ups; tasks get it in TIFLOW_EVENT
 
     @property
     def has_pages(self) -> bool:
@@ -388,8 +384,8 @@ class JobSpec(Record, frozen=True):
     #: "rerun" runs a task again if its result is lost with its executor; "fail" lets the job fail
     on_lost_result: Annotated[str, OneOf(("rerun", "fail"))] = "rerun"
     #: job that starts in the same project when this one has failed, or when its schedule cannot start it
-    on_failure: Annotated["JobSpec | None", Since(5)] = None
-    on_success: Annotated["JobSpec | None", Since(5)] = None  #: job that starts when this one has finished
+    on_failure: "JobSpec | None" = None
+    on_success: "JobSpec | None" = None  #: job that starts when this one has finished
 
     @property
     def framework(self) -> bool:

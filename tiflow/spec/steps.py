@@ -4,7 +4,7 @@ A step is something that the function of a job does once: a call of a task, anot
 signal. Steps are numbered from 1, in the order in which the function begins them.
 """
 
-from typing import Annotated, ClassVar, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
@@ -38,8 +38,6 @@ Data: TypeAlias = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] | Blob
 class StepSpec(Record, frozen=True):
     """What the function asks for. A replay must ask for the same `kind`, `name` and `digest`."""
 
-    since: ClassVar[int] = 5
-
     number: Number
     kind: Annotated[str, Meta(pattern=f"^({CALL}|{JOB}|{SLEEP}|{SIGNAL}|{END})$")]
     name: Name = ""  #: of the task, the job or the signal
@@ -58,8 +56,6 @@ class StepSpec(Record, frozen=True):
 class Outcome(Record, frozen=True):
     """How a step has ended."""
 
-    since: ClassVar[int] = 5
-
     #: the value or the exception, as `calls.call` encodes it; of a signal, as `calls.encode` does. Empty for a sleep,
     #: and for errors that are no exceptions, such as a crash
     data: Data = b""
@@ -72,8 +68,6 @@ class Outcome(Record, frozen=True):
 
 class Step(Record, frozen=True):
     """A step in the replicated state. Once it has an outcome, it does not change. Times are wall clock."""
-
-    since: ClassVar[int] = 5
 
     spec: StepSpec
     order: int  #: increases within its job whenever a step begins or ends

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 
 
@@ -46,19 +44,4 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
         text, count = re.subn(pattern, replacement, file.read_text(), count=1, flags=re.MULTILINE)
         assert count, f"{name} does not contain {pattern}"
         file.write_text(text)
-    return directory
-
-
-def previous(directory: Path) -> Path:
-    """Extract the previous release to a directory. The file `previous` contains its commit."""
-    commit = (Path(__file__).parent / "previous").read_text().strip()
-    archive = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow"], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(
-            f"commit {commit} in tests/system/upgrade/previous is missing from this checkout, maybe a shallow clone"
-        )
-    directory.mkdir()
-    subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory

@@ -106,12 +106,12 @@ def test_groups_that_come_after_others(tmp_path: Path):
             [[group]]
             name = "c"
             argv = ["true"]
-            after = ["b", {group = "a", on = "completion"}]
+            after = ["b", {group = "a", on = "always"}]
             """,
         )
     )
 
-    assert [group.after for group in spec.groups] == [(), (After("a"),), (After("b"), After("a", "completion"))]
+    assert [group.after for group in spec.groups] == [(), (After("a"),), (After("b"), After("a", "always"))]
 
 
 def test_a_command_job(tmp_path: Path):

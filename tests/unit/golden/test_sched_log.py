@@ -1,6 +1,6 @@
-"""A log that an older release wrote leads to the same state as in that release.
+"""A recorded log still leads to the recorded state, so a later release can apply the logs of this one.
 
-`sched-format-N.log` contains the entries, `sched-format-N.snapshot` the resulting state of that release, and
+`sched-format-N.log` contains the entries, `sched-format-N.snapshot` the resulting state, and
 `sched-format-N.fields` its fields. The test compares the states, not the bytes on disk. The files of a released
 format never change; `python tests/unit/golden/test_sched_log.py --rewrite` writes those of the format in development.
 """
@@ -17,7 +17,6 @@ import pytest
 from msgspec import NODEFAULT, msgpack
 from msgspec.structs import astuple, fields, replace
 
-from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.admission import admit
 from tiflow.sched.apply.checkpoints import COPIED, IMPORTED
 from tiflow.sched.apply.machine import Machine
@@ -108,7 +107,6 @@ from tiflow.sched.state.model import (
     JoinedExecutor,
     Placement,
     Project,
-    Pruned,
     ResultRow,
     Retry,
     Saved,
@@ -139,7 +137,7 @@ from tiflow.spec.model import (
     RetryPolicy,
     Selector,
 )
-from tiflow.spec.record import Record, check_format
+from tiflow.spec.record import Record
 from tiflow.spec.steps import ANY, CALL, END, JOB, SIGNAL, SLEEP, Outcome, StepSpec
 
 #: the records in the tables of a snapshot, and its head
@@ -155,7 +153,6 @@ STORED = (
     JobEvents,
     Placement,
     Project,
-    Pruned,
     ResultRow,
     Retry,
     Schedule,
@@ -175,8 +172,6 @@ def test_an_old_log_leads_to_the_recorded_state(log: Path) -> None:
 
     check(replayed.state)
     assert replayed.state.revision > 100
-    for table in (replayed.state.results, restored.state.results):  # older formats have rows in order of arrival
-        table.plain, table.packed = dict(sorted(table.plain.items())), dict(sorted(table.packed.items()))
     assert b"".join(replayed.snapshot()) == b"".join(restored.snapshot())
 
 
@@ -249,17 +244,24 @@ def entries(data: bytes) -> Iterator[bytes]:
         data = data[stop:]
 
 
+def refuse_released_format() -> None:
+    """Exit if the tag of a release contains the golden files of the current format."""
+
+    def git(*args: str) -> str:
+        return subprocess.run(["git", *args], cwd=HERE, capture_output=True, text=True, check=True).stdout
+
+    for tag in git("tag", "--list", "v*").split():
+        if git("ls-tree", tag, f"sched-format-{FORMAT}.log"):
+            sys.exit(
+                f"format {FORMAT} was released in {tag}, whose masters cannot read new fields: set FORMAT = "
+                f"{FORMAT + 1}, and use it in `Since` and `since`"
+            )
+
+
 def rewrite() -> None:
     """Record a cluster with all kinds of events: failures, losses, cancels, pauses, timeouts, lost results, pools,
     job masters, pruned jobs."""
-    repository = HERE.parents[2]
-    released = (repository / "tests/system/upgrade/previous").read_text().strip()
-    listed = subprocess.run(["git", "ls-tree", "-r", released, "tests"], cwd=repository, capture_output=True)
-    if listed.returncode or f"/sched-format-{FORMAT}.log".encode() in listed.stdout:
-        sys.exit(
-            f"format {FORMAT} is that of the last release, whose masters would end at a new "
-            f"field: set FORMAT = {FORMAT + 1} in tiflow/sched/state/commands.py, and use it in `Since` and `since`"
-        )
+    refuse_released_format()
     recorder = Recorder()
     recorder.run()
     print(f"{recorder.machine.state.revision} commands; {recorder.seen}")
@@ -270,10 +272,9 @@ def rewrite() -> None:
 
 
 class Recorder:
-    """Records the log of a simulated cluster. `format`: its format; commands of newer formats are omitted."""
+    """Records the log of a simulated cluster."""
 
-    def __init__(self, format: int = FORMAT) -> None:
-        self.format = format
+    def __init__(self) -> None:
         self.machine = Machine()
         self.log: list[bytes] = []
         self.now_ms = 1_700_000_000_000
@@ -282,8 +283,7 @@ class Recorder:
 
     def propose(self, *commands: AnyCommand) -> None:
         self.now_ms += 250
-        supported = (command for command in commands if self.is_supported(command))
-        commands = tuple(admit(self.machine.state, command) for command in supported)
+        commands = tuple(admit(self.machine.state, command) for command in commands)
         entry = encode_entry(Entry(self.now_ms, self.now_ms + 7, commands))
         self.log.append(entry)
         self.machine.apply(entry)
@@ -291,15 +291,8 @@ class Recorder:
             self.seen[job_state(job, self.machine.state.groups_of(job))] += 1
             self.seen[job.failure] += 1
 
-    def is_supported(self, command: AnyCommand) -> bool:
-        try:
-            check_format(command, self.format)
-        except FailedPrecondition:
-            return False
-        return True
-
     def run(self) -> None:
-        self.propose(SetFormat(self.format))
+        self.propose(SetFormat(FORMAT))
         self.set_limits_and_restore()
         for number in range(4):
             self.register(number, boot=0)
@@ -427,7 +420,7 @@ class Recorder:
                 resources={"cpu": 50, "gpu": 1} if limited else {},
                 placement=PlacementPolicy("binpack", "gpu", 3) if number % 4 == 1 else PlacementPolicy(),
             ),
-            GroupSpec("last", Command(("true",)), 2, after=(After("reduce"), After("map", "completion"))),
+            GroupSpec("last", Command(("true",)), 2, after=(After("reduce"), After("map", "always"))),
         )[: 2 + (number % 4 != 1)]
         spec = JobSpec(
             f"job-{number}",
@@ -623,8 +616,6 @@ class Recorder:
         spec = JobSpec("", (main,), on_failure=alarm, on_success=alarm)
         specs = replace(spec, id="f1"), replace(spec, id="f2"), replace(spec, id="f3", groups=(main, *later))
         self.propose(*(SubmitJob(one, one.id, state.now_ms) for one in specs))
-        if "f1" not in state.jobs:  # an older format
-            return
         self.propose(RegisterExecutor("uid-7", "boot", "e7", "h7:1", 3))
         incarnation, first = state.revision, state.next_placement
         places = (Place(state.jobs[one.id].uid, "main", 0, 1, 1, "uid-7", incarnation) for one in specs)
@@ -640,8 +631,6 @@ class Recorder:
         master = GroupSpec("master", work, 1, (msgpack.encode([{}]),), retry=RetryPolicy(2, 0.1, 1.2, 300, 0))
         spec = JobSpec("durable", (master,), open=True)
         self.propose(SubmitJob(spec, "durable", self.now_ms))
-        if "durable" not in state.jobs:  # an older format
-            return
         self.propose(RegisterExecutor("uid-6", "boot", "e6", "h6:1", 9))
         uid, on, own = state.jobs["durable"].uid, ("uid-6", state.revision), state.next_placement
         self.propose(PlaceTasks((Place(uid, "master", 0, 1, 1, *on),)))

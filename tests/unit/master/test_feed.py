@@ -59,7 +59,7 @@ class Master:
         return self.archive.get(job_id)
 
     def _before_commit(self, draft: Any, _command: object) -> None:
-        self.archive |= {job.id: draft.state.copy_of(job) for job, _ in draft.pruned}
+        self.archive |= {job.id: draft.state.copy_of(job) for job in draft.pruned}
         for job in (*draft.deleted_jobs, *draft.deleted_archived):
             self.archive.pop(job.id, None)
 

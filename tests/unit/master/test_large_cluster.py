@@ -9,9 +9,9 @@ import pytest
 
 from tests.unit.master.test_full_queue import Stage
 from tiflow.exec.net.pace import Pace
-from tiflow.master.leader.leases import STRETCH_FORMAT, Leases
+from tiflow.master.leader.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.state.commands import FORMAT, ExpireExecutor, SubmitJob
+from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
 from tiflow.sched.state.room import Room
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
@@ -21,7 +21,6 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec, Selector
 async def stage() -> AsyncIterator[Stage]:
     """1,000 idle executors with two slots, and a full one."""
     stage = await Stage().begin(1)
-    stage.machine.state.format = FORMAT
     names = [f"x{number}" for number in range(1_000)]
     hellos = [pb.Hello(uid=one, boot_id="b", name=one, address="h:1", slots=2, labels={"id": one}) for one in names]
     await asyncio.gather(*(stage.leader.open_session(hello, Caller(STRANGER)) for hello in hellos))
@@ -60,8 +59,6 @@ async def test_a_new_leader_waits_for_a_stretched_lease_although_the_cluster_has
 
     assert expired(6) == expired(ttl_s * 1.1) == expired(22, left_s=20) == {"new"}
     assert expired(30) == expired(6, left_s=4) == {"new", "u1"}
-    state.format = STRETCH_FORMAT - 1
-    assert expired(6) == {"new", "u1"}, "nothing is stretched while older masters can lead"
 
 
 async def test_plans_use_samples_but_spread_tasks_and_find_every_slot(stage: Stage, monkeypatch: pytest.MonkeyPatch):

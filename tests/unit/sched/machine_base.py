@@ -96,7 +96,7 @@ def graphs(draw: st.DrawFn) -> tuple[GroupSpec, ...]:
     specs = draw(st.lists(groups, min_size=1, max_size=3))
     graph = [replace(spec, name=f"g{i}") for i, spec in enumerate(specs)]
     if draw(st.booleans()):
-        ons = st.sampled_from([None, "success", "success", "completion", "failure"])
+        ons = st.sampled_from([None, "success", "success", "always", "failure"])
         for i, group in enumerate(graph):
             afters = [(other.name, draw(ons)) for other in graph[:i]]
             graph[i] = replace(group, after=tuple(After(name, on) for name, on in afters if on))

@@ -45,10 +45,9 @@ STEP = st.tuples(
 )
 
 
-@given(st.lists(STEP, max_size=12), st.sampled_from((3, 4)))
-def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]], format: int):
+@given(st.lists(STEP, max_size=12))
+def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]]):
     state, expected, stop = State(), {}, 0
-    state.format = format
     for kind, group, count in steps:
         if kind == "retry":
             state.results.drop_failed(1, "abcde")
@@ -63,7 +62,7 @@ def test_the_result_table_behaves_like_a_dict(steps: list[tuple[str, str, int]],
         state.results.drop(1, group) if kind == "drop" else state.results.write(changes)
         expected = {key: row for key, row in (expected | changes).items() if row}
     restored, rows = decode_state(b"".join(encode_state(state))), [(key[1], row) for key, row in expected.items()]
-    assert format < 4 or list(encode_state(restored)) == list(encode_state(state))
+    assert list(encode_state(restored)) == list(encode_state(state))
     for table in (state.results, restored.results, state.results.copy_of(1, "abcde")):
         assert (dict(table), len(table), table.blocks_of) == (expected, len(expected), restored.results.blocks_of)
         assert list(table.between(1, 7, 130)) == [row for row in rows if 7 <= row[0] < 130]

@@ -39,7 +39,7 @@ def cluster() -> Cluster:
 def spec(*after: tuple[str, *tuple[str, ...]], count: int = 1, **limits: Any) -> JobSpec:
     """Return a spec. `("b", "a", "c?")`: group b comes after a (on success) and c (on completion).
     `"a!"`: on failure."""
-    ons = {"?": "completion", "!": "failure"}
+    ons = {"?": "always", "!": "failure"}
     groups = tuple(
         GroupSpec(
             name,

@@ -18,12 +18,11 @@ from tiflow.sched.state.commands import (
     Place,
     PlaceTasks,
     RegisterExecutor,
-    SetFormat,
     SetProject,
     SubmitJob,
 )
 from tiflow.sched.state.commit import State
-from tiflow.sched.state.model import APART_MS, FAILED_STARTS_FORMAT, JobState, TaskState
+from tiflow.sched.state.model import APART_MS, JobState, TaskState
 from tiflow.spec.model import AMOUNT_MAX, NOT_STARTED, Command, GroupSpec, JobSpec
 
 
@@ -249,7 +248,6 @@ def test_an_executor_on_which_no_task_can_start_is_excluded_if_they_start_elsewh
 
 
 def test_a_group_that_can_start_nowhere_excludes_no_executor(cluster):
-    cluster.apply(SetFormat(FAILED_STARTS_FORMAT))
     executor = cluster.register(slots=9)
     groups = tuple(GroupSpec(name, Command((name,)), retry=POLICY) for name in ("true", "g"))
     jobs = [cluster.apply(SubmitJob(JobSpec(id, groups), id, cluster.now_ms)) for id in "abc"]
@@ -267,7 +265,6 @@ def test_a_group_that_can_start_nowhere_excludes_no_executor(cluster):
     ("defined", "projects", "excluded_ms"), [("ab", "aaa", 10_000), ("ab", "aab", 80_000), ("a", "aaa", 80_000)]
 )
 def test_one_project_among_several_cannot_prolong_an_exclusion(cluster, defined, projects, excluded_ms):
-    cluster.apply(SetFormat(FAILED_STARTS_FORMAT))
     good, bad = cluster.register("good", slots=9), cluster.register("bad", slots=9)
     group = GroupSpec("g", Command(("true",)), count=2, retry=POLICY)
     for name in defined:

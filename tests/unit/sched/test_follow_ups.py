@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import KEPT, START_MS, Cluster
-from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, TiflowError
+from tiflow.errors import InvalidArgument, ResourceExhausted, TiflowError
 from tiflow.master.auth.redaction import shown_spec
 from tiflow.sched.state.commands import (
     FORMAT,
@@ -131,11 +131,6 @@ def test_a_follow_up_is_checked_when_its_job_is_submitted(cluster, follow_up, er
     cluster.apply(SetProject("default", tasks_max=10))
     with pytest.raises(error, match=message):
         submit(cluster, on_failure=follow_up)
-
-
-def test_older_masters_never_see_a_follow_up():
-    with pytest.raises(FailedPrecondition, match=r"JobSpec\.on_failure needs format 5"):
-        submit(Cluster())
 
 
 def test_the_url_is_not_shown_with_the_spec():

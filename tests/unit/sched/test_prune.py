@@ -26,7 +26,7 @@ from tiflow.sched.state.commands import (
     SetProject,
     SubmitJob,
 )
-from tiflow.sched.state.model import Job, Pruned
+from tiflow.sched.state.model import Job
 from tiflow.sched.state.snapshot import decode_state, encode_state
 from tiflow.spec.model import After, Call, Command, GroupSpec, JobSpec
 
@@ -98,33 +98,7 @@ def test_a_repeated_submission_of_a_pruned_job_does_not_run_it_again(cluster: Cl
     prune_all(cluster)
     again = SubmitJob(job.spec, job.token, first_token_at_ms)
 
-    assert cluster.apply(again) == Pruned(job.token, "j", job.uid, cluster.now_ms, "Finished")
-
-    cluster.now_ms += LIMITS.submit_window_ms
-    assert isinstance(cluster.apply(again), Pruned)
-    cluster.now_ms += 1
-    cluster.apply(PruneJobs(cluster.state.revision))
-    assert cluster.state.pruned == {}
-    with pytest.raises(FailedPrecondition, match="its token is older"):
-        cluster.apply(again)
-    assert cluster.apply(SubmitJob(job.spec, "another", cluster.now_ms)).uid > job.uid
-
-
-def test_the_token_of_an_old_job_is_not_remembered(cluster: Cluster):
-    finished(cluster, "j")
-    cluster.now_ms += LIMITS.submit_window_ms + LIMITS.clock_slack_ms + 1
-    assert prune_all(cluster) == 1
-    assert cluster.state.pruned == {}
-
-
-def test_the_number_of_remembered_tokens_is_limited(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    cluster.limit(pruned_max=3)
-    for number in range(5):
-        finished(cluster, f"j{number}")
-    assert prune_all(cluster) == 3
-    assert prune_all(cluster) == 0
-    cluster.now_ms += LIMITS.submit_window_ms + LIMITS.clock_slack_ms + 1
-    assert prune_all(cluster) == 2
+    assert (cluster.apply(again).uid, cluster.state.jobs) == (job.uid, {})
 
 
 def test_deletions_are_rejected_if_too_many_are_not_in_the_database(
@@ -188,22 +162,19 @@ def test_a_replica_that_starts_from_a_snapshot_has_the_same_state(cluster: Clust
     again = Machine()
     again.restore(b"".join(cluster.machine.snapshot()))
     assert again.digest() == cluster.machine.digest()
-    assert again.state.pruned == cluster.state.pruned
+    assert again.state.submissions == cluster.state.submissions
     assert again.state.events == cluster.state.events
 
 
-def test_an_archive_contains_only_its_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
+def test_an_archive_contains_only_its_job(cluster: Cluster):
     job = finished(cluster, "j", count=3, results=b"\x93\xc4\x01a\xc4\x01b\xc4\x01c")
     cluster.submit("other")
     archive = archive_of(cluster.state, job)
     assert archive.jobs == {"j": job}
     assert archive.results == cluster.state.results
-    monkeypatch.setattr(prune, "ARCHIVE_BYTES_MAX", 5)
-    assert archive_of(cluster.state, job).results == {}
 
 
-def test_an_archive_contains_the_arguments_of_a_pool_up_to_a_limit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(prune, "ARCHIVE_SPECS_BYTES_MAX", 2_500)
+def test_an_archive_contains_the_arguments_of_a_pool(cluster: Cluster):
     executor = cluster.register()
     job = cluster.apply(SubmitJob(JobSpec("pool", (), open=True), "token", cluster.now_ms))
     for number, work in enumerate((Call((bytes(1_000),)), Call((bytes(999),)), Command(("x" * 1_000,))), 1):
@@ -219,7 +190,7 @@ def test_an_archive_contains_the_arguments_of_a_pool_up_to_a_limit(cluster: Clus
     first, second, third = archive.groups_of(archive.jobs["pool"])
     assert first.spec == cluster.state.groups[job.uid, "g1"].spec
     assert second.spec == cluster.state.groups[job.uid, "g2"].spec
-    assert third.spec == GroupSpec("g3", Command(()))
+    assert third.spec == cluster.state.groups[job.uid, "g3"].spec
     assert results(archive, job.uid, 0, 9) == results(cluster.state, job.uid, 0, 9)
     assert job_state(archive, archive.jobs["pool"]) == "Finished"
     assert tasks(archive, archive.jobs["pool"], 9) == tasks(cluster.state, job, 9)

@@ -93,7 +93,7 @@ def groups(draw: st.DrawFn, name: str, before: list[str]) -> GroupSpec:
         grace_ms=draw(st.integers(0, 3_600_000)),
         resources=draw(resources),
         placement=draw(placements),
-        after=tuple(After(other, draw(st.sampled_from(["success", "completion"]))) for other in before),
+        after=tuple(After(other, draw(st.sampled_from(["success", "always"]))) for other in before),
         limits=draw(st.sampled_from([Limits(), Limits(16 << 20, 16, 64 << 10), Limits(1 << 50, 1 << 20, 1 << 40)])),
     )
 

@@ -28,7 +28,6 @@ from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
 
-FORMAT = 5  #: from this format on, specs can have attachments
 WAIT_S_MAX = 0.7  #: for copies, in one request; a client tries another master after 2 s
 EXPECT_S_MAX = 1.0
 SOURCES_MAX = 3
@@ -58,11 +57,6 @@ class BlobService:
     def _keeper(self) -> Keeper:
         if (keeper := self._reader.leader.blobs) is None:
             raise NotLeader
-        if self._reader.state.format < FORMAT:
-            raise FailedPrecondition(
-                "data in the cluster needs a newer format; upgrade all masters, then run `tiflow cluster "
-                "finalize-upgrade`"
-            )
         return keeper
 
     # ---- on the leader

@@ -103,7 +103,7 @@ class OpenJoinService:
             await self._close("the cluster was restored")
         elif self._founding is None or self._founding.has_closed:
             await self._close(f"master {self._config.name} has become the leader, and does not allow it")
-        elif window is None and is_first_member and state.format >= OpenJoining.since:
+        elif window is None and is_first_member:
             await self._proposer.propose_internal(OpenJoining(self._founding.until_ms, self._admitted_masters()))
 
     def _admitted_masters(self) -> tuple[str, ...]:

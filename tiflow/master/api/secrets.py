@@ -14,7 +14,6 @@ from tiflow.sched.state.commands import DeleteSecret, PutSecret
 from tiflow.sched.state.model import Job, Secret
 from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_PROJECT
-from tiflow.spec.record import check_format
 from tiflow.spec.secrets import checked_value, project_of
 from tiflow.spec.views import SecretInfo
 
@@ -40,7 +39,6 @@ class SecretService:
                 f"project {project} not found, and the name of a secret begins with its project; `tiflow project set "
                 f"{project}` creates it"
             )
-        check_format(PutSecret(Secret(request.name, "", b"")), state.format)  # older masters cannot store the key
         (key_id, key), nonce = await self._keys.shared(), os.urandom(NONCE_BYTES)
         sealed = nonce + AESGCM(key).encrypt(nonce, value.encode(), request.name.encode())
         return self._info(await self._proposer.propose(PutSecret(Secret(request.name, key_id, sealed, caller.name))))

@@ -136,7 +136,7 @@ class AccessService:
             except OSError as error:
                 log.error("access_file_not_written", throttle="access", reason=str(error))
             is_shared = token is not identity.admin or identity.is_insecure
-            if not is_shared and self._reader.state.format >= AddToken.since:
+            if not is_shared and self._reader.state.revision > 0:  # the first command of a cluster sets its format
                 with suppress(TiflowError):
                     await requests.ask(api.ShareToken(token.id, token.digest), requests.own)
             await asyncio.sleep(CHECK_S if is_shared else SHARE_S)

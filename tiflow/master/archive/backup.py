@@ -214,10 +214,8 @@ def restore(
                 f"{newest.path}: lacks {lacking}; add the backups of other masters, or use --allow-loss"
             )
         drops_archive = chosen.online and head.storage.place != MASTERS
-        if head.format >= History.since:
-            _begin_history(state, chosen.cluster_id, lacks_jobs=drops_archive or newest.position < state.archived)
-        if head.format >= History.since or (drops_archive and head.format >= Storage.since):
-            chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
+        _begin_history(state, chosen.cluster_id, lacks_jobs=drops_archive or newest.position < state.archived)
+        chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
             values = ValueFiles(directory)

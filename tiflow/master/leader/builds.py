@@ -24,7 +24,7 @@ class Builds:
         """Return commands for the builds of an executor that have no event yet."""
         commands = []
         for uid, activity in session.preparing.items():
-            if activity == BUILDING and uid in state.job_ids and state.format >= NoteBuild.since:
+            if activity == BUILDING and uid in state.job_ids:
                 names = self._noted.setdefault(uid, set())
                 if session.name not in names and len(names) < EXECUTORS_MAX:
                     names.add(session.name)

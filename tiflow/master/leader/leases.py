@@ -21,7 +21,6 @@ from tiflow.sched.state.commit import State
 
 SMALL_CLUSTER = 100  #: number of executors up to which nothing is stretched or sampled
 STRETCH_MS = 6  #: per further executor
-STRETCH_FORMAT = 4  #: masters with older formats do not wait for stretched leases
 DRIFT, KILL_S = 0.1, 0.5  #: see `margin_s`
 
 
@@ -60,8 +59,6 @@ class Leases:
 
     def stretch_ms(self, state: State, dead: int = 0) -> int:
         """Return the stretch for the executors that are alive, and `dead` more."""
-        if state.format < STRETCH_FORMAT:
-            return 0
         return min(max(0, len(state.names) + dead - SMALL_CLUSTER) * STRETCH_MS, self._stretch_ms_max)
 
     def _duration_s(self, stretch_ms: int) -> float:

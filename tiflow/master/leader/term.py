@@ -422,11 +422,11 @@ class Leader:
             labels=dict(sorted(hello.labels.items())),
             version=hello.version,
             capacity=dict(sorted(hello.capacity.items())),
-            location=hello.location if state.format > 1 else "",
+            location=hello.location,
         )
         old = state.executors.get(hello.uid)
         try:
-            # also without locations, which older releases lack; and the attempts of a copy stay out of the log
+            # refused here, so that the repeated attempts of a copy stay out of the log
             if old is not None and old.alive and old.address != hello.address:
                 raise copy_error(old, command)
             executor = await self._proposer.propose_internal(command)

@@ -130,7 +130,7 @@ class Comparison:
         leader = self._raft.leader
         if leader is None or leader.name not in majority:
             return
-        request = api.BackupCluster(state_only=self._machine.state.format >= 3)  # older releases lack the field
+        request = api.BackupCluster(state_only=True)
         parts = self._channels.stream(leader.address, request, timeout_s=REPLACE_TIMEOUT_S)
         right = backup.joined([part async for part in parts])
         if await self._raft.replace_state(right.last_index, right.state):

@@ -115,7 +115,7 @@ def updated(schedule: Schedule, request: UpdateSchedule) -> CreateSchedule:
 
 async def orphaned_runs(state: State, name: str, project: str) -> tuple[int, ...]:
     """Return the uids of the active runs of a deleted schedule. `overlap` of its successor must see them."""
-    if name in state.schedules or project not in state.summary_of or state.format < 5:  # see `PutSchedule.runs`
+    if name in state.schedules or project not in state.summary_of:
         return ()
     lists = [uids for key, uids in state.summary_of[project].uids.items() if JobState(key) not in JOB_TERMINAL]
     jobs = (state.job_of(uid) async for uid in in_slices(list(chain(*lists))))

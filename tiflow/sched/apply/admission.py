@@ -71,8 +71,8 @@ from tiflow.spec.rules import Between, Length, check_fields, check_id
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, SLEEP
 from tiflow.spec.validate import check_group, check_job, check_regex_count, check_resources, check_size
 
-#: limits of this release; its leader writes them into the state
-LIMITS = ClusterLimits(backlog_per_slot_max=4_096, rerun_rows_max=2_000)
+#: The limits of this release. Its leader writes them into the state if the state has other ones.
+LIMITS = ClusterLimits()
 
 _Command = TypeVar("_Command", bound=AnyCommand)
 

@@ -77,7 +77,7 @@ def add_archive_changes(draft: Draft) -> None:
         was_imported = job.uid < state.storage.revision
         if was_imported or job.unarchived or (known is not None and known.archived):
             draft.archived.append(ArchiveChange(job.uid, deleted=True))
-    for job, _ in draft.pruned:
+    for job in draft.pruned:
         checkpoints = _take_checkpoints(draft, job.uid)
         draft.archived.append(ArchiveChange(job.uid, archive_of(state, job), state.events.get(job.uid), checkpoints))
 

@@ -9,7 +9,7 @@ succeeded. A submitter can cause that on purpose, so one project among several c
 from msgspec.structs import replace
 
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import FAILED_STARTS_FORMAT, Executor, Failures, Group
+from tiflow.sched.state.model import Executor, Failures, Group
 
 
 def record_crash(draft: Draft, executor: Executor, reason: str) -> None:
@@ -23,8 +23,8 @@ def record_crash(draft: Draft, executor: Executor, reason: str) -> None:
 
 def record_failed_start(draft: Draft, executor: Executor, group: Group, error: str) -> None:
     """Note that no process could be started for a task; count a failure if this happens to several jobs."""
-    is_strict, job = draft.state.format >= FAILED_STARTS_FORMAT, draft.job(group.uid)
-    if is_strict and not group.succeeded and job and any(one.name != group.name for one in draft.groups_of(job)):
+    job = draft.job(group.uid)
+    if not group.succeeded and job and any(one.name != group.name for one in draft.groups_of(job)):
         return  # the successes of other groups say nothing about this program
     failures, limits = _failures(draft, executor), draft.state.limits
     jobs = tuple(dict.fromkeys((*failures.jobs, group.uid)))[-limits.unstarted_jobs_max :]
@@ -34,7 +34,7 @@ def record_failed_start(draft: Draft, executor: Executor, group: Group, error: s
         return
     reason = f"tasks of {fewest} jobs could not start on it, and others of them succeeded elsewhere: {error}"
     projects = {job.spec.project for uid in jobs if _has_successes(draft, uid) and (job := draft.job(uid))}
-    if is_strict and len(projects) == 1 and draft.state.projects.keys() - projects:
+    if len(projects) == 1 and draft.state.projects.keys() - projects:
         until_ms = max(failures.excluded_until_ms, draft.state.now_ms + limits.excluded_ms)
         reason, count = reason[: limits.error_chars_max], max(failures.count, 1)
         draft.failures[executor.name] = Failures(executor.name, count, reason, draft.state.now_ms, until_ms)

@@ -27,7 +27,6 @@ from tiflow.sched.state.model import (
     JOB_TERMINAL,
     Group,
     Job,
-    Pruned,
     ResultRow,
     Retry,
     Submission,
@@ -35,7 +34,7 @@ from tiflow.sched.state.model import (
 )
 from tiflow.spec.model import JobSpec, Millis
 
-Submitted: TypeAlias = Job | Submission | Pruned  #: the latter two: it was submitted before, and has left the state
+Submitted: TypeAlias = Job | Submission  #: a Submission if the job was submitted before, and has left the state
 
 
 def submit_job(draft: Draft, command: SubmitJob) -> Submitted:
@@ -54,8 +53,7 @@ def submit_once(draft: Draft, spec: JobSpec, command: SubmitJob | TriggerSchedul
     if earlier := repeated(state, spec.id, token, command.token_at_ms, any_id=type(command) is TriggerSchedule):
         return earlier
     job = start_job(draft, spec, command.spec_bytes, token, command.token_at_ms)
-    if state.format >= Submission.since:
-        draft.submission = Submission(*parse_token(token), job.id, job.uid, state.now_ms)
+    draft.submission = Submission(*parse_token(token), job.id, job.uid, state.now_ms)
     return job
 
 
@@ -73,7 +71,7 @@ def check_room(state: State, job_id: str, spec_bytes: int) -> None:
     check_specs(state, f"job {job_id}", spec_bytes)
 
 
-def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job | Pruned:
+def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at_ms: Millis) -> Job:
     """Start a job. Return it, or the one that was submitted before with the same token. Drafts nothing if it
     raises."""
     state, limits = draft.state, draft.state.limits
@@ -82,8 +80,6 @@ def start_job(draft: Draft, spec: JobSpec, spec_bytes: int, token: str, token_at
         return existing
     if existing is not None or spec.id in state.archived_jobs.uids:
         raise id_is_taken(spec.id)
-    if (pruned := state.pruned.get(token)) is not None:
-        return pruned
     if state.now_ms - token_at_ms > limits.submit_window_ms:
         # a job with this token may have run and been deleted: it must not run twice
         hours = limits.submit_window_ms // 3_600_000

@@ -19,7 +19,6 @@ from tiflow.sched.state.model import (
     ArchivedJob,
     History,
     Job,
-    Pruned,
     ResultRow,
     Storage,
     job_state,
@@ -73,24 +72,14 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
     state = draft.state
     draft.persisted = min(command.persisted, state.revision)
     draft.unarchiving = ()
-    notes, limits = 0, state.limits
-    window_ms = limits.submit_window_ms + limits.clock_slack_ms
     for uid, mod_revision in dict(command.jobs).items():
         job = state.job_of(uid)
         if job is None or job.mod_revision != mod_revision or mod_revision > draft.persisted:
             continue
         status = job_state(job, state.groups_of(job))
-        if status in JOB_TERMINAL and state.format >= WHOLE_ARCHIVE_FORMAT:
+        if status in JOB_TERMINAL:
             set_archived_run(draft, uid, ArchivedJob(job.id, uid, str(status), job.submitted_at_ms, job.ended_at_ms))
-            draft.pruned.append((job, None))
-            continue
-        # format 1 compared log time with the wall clock
-        recent = (state.wall_ms if state.format > 1 else state.now_ms) - job.submitted_at_ms <= window_ms
-        if status not in JOB_TERMINAL or (recent and len(state.pruned) + notes >= limits.pruned_max):
-            continue
-        note = Pruned(job.token, job.id, job.uid, state.now_ms, str(status)) if recent and job.token else None
-        notes += note is not None
-        draft.pruned.append((job, note))
+            draft.pruned.append(job)
     return len(draft.pruned)
 
 
@@ -104,8 +93,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
                 "this cluster has jobs; only an empty cluster can take over the jobs of another one"
             )
         draft.restored_from, draft.revision = command.cluster_id, command.revision
-        if state.format >= History.since:
-            draft.histories = History(command.cluster_id), History("", command.revision)
+        draft.histories = History(command.cluster_id), History("", command.revision)
         return
     if state.restored_from != command.cluster_id:
         raise FailedPrecondition(f"this cluster is not taking over the jobs of cluster {command.cluster_id}")

@@ -19,11 +19,10 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import ArchivedJob, Job, Pruned, Schedule
+from tiflow.sched.state.model import ArchivedJob, Job, Schedule
 from tiflow.spec.model import JobSpec, Millis
 
 PERIODS_MAX = 20  #: in `Schedule.handled_ms`; a part of the format
-WARNINGS_SINCE = 5  #: the format from which runs without items get a warning
 
 
 def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
@@ -53,7 +52,6 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
         runs=command.runs,
         mod_revision=state.revision,
         spec_bytes=command.spec_bytes,
-        handled_ms=((0, 0),),
     )
     if known is not None:
         # the last period ends with the next time of the old cron line, which may be much later than that of the new
@@ -142,7 +140,7 @@ def first_unhandled(schedule: Schedule, at_ms: Millis) -> Millis:
 def _handled_after(schedule: Schedule, command: FireSchedule) -> tuple[tuple[Millis, Millis], ...]:
     new = [(command.at_ms, command.next_at_ms or command.at_ms + 1)] if command.job_id else []
     periods: list[tuple[Millis, Millis]] = []
-    for start_ms, stop_ms in sorted([*(schedule.handled_ms or [(0, command.due_at_ms)]), *new]):
+    for start_ms, stop_ms in sorted([*schedule.handled_ms, *new]):
         if periods and start_ms <= periods[-1][1]:
             periods[-1] = (periods[-1][0], max(periods[-1][1], stop_ms))
         else:
@@ -196,8 +194,6 @@ def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job |
         job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms)
     except Rejected as refusal:
         return None, f"rejected: {refusal}"
-    if isinstance(job, Pruned):  # a client has submitted a job with the same token
-        return None, f"rejected: job {job.id} has the same token"
     if schedule.overlap == "replace":
         for run in live:
             cancel(draft, run)
@@ -213,7 +209,7 @@ def empty_groups(state: State, command: FireSchedule | TriggerSchedule) -> str:
         for group in state.schedules[command.name].spec.groups
         if group.name in command.items and not command.items[group.name][0]
     )
-    return "; ".join(warnings)[: state.limits.error_chars_max] if state.format >= WARNINGS_SINCE else ""
+    return "; ".join(warnings)[: state.limits.error_chars_max]
 
 
 def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> JobSpec:

@@ -199,7 +199,6 @@ def _check_tables(state: State) -> None:
     assert all(len(record.events) <= state.limits.events_max for record in state.events.values())
     assert all(uid == record.uid and uid in state.job_ids for uid, record in state.events.items())
     assert all(uid == story.uid and uid in state.job_ids for uid, story in state.stories.items())
-    assert len(state.pruned) <= state.limits.pruned_max
     assert len(state.submissions) <= state.limits.clients_max
     assert state.persisted <= state.revision
     for table in (state.jobs, state.executors, state.deleted):

@@ -5,7 +5,7 @@ says by which fields. These classes are a permanent on-disk format: to change th
 """
 
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, Final, TypeAlias, cast
+from typing import Annotated, Any, Final, TypeAlias, cast
 
 from msgspec import Raw, msgpack
 
@@ -40,12 +40,12 @@ from tiflow.spec.model import (
     JobSpec,
     Millis,
 )
-from tiflow.spec.record import Record, Since, share_defaults
+from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.rules import Between, Id, Length, OneOf
 from tiflow.spec.steps import NAME_CHARS_MAX, Outcome, Step, StepSpec
 
 #: highest format that this release understands, see `tiflow.spec.record`: the highest `since` of a record or field
-FORMAT: Final = 5
+FORMAT: Final = 1
 RANGES_MAX = 1_000  #: ranges of tasks in one command
 
 Token: TypeAlias = Annotated[str, Length(1, TOKEN_CHARS_MAX)]
@@ -62,14 +62,12 @@ class SubmitJob(Record, frozen=True, tag=1):
     token_at_ms: Millis
     by: str = ""  #: name of the caller, at most BY_CHARS_MAX characters; the same below
     spec_bytes: int = 0  #: size of the spec, as measured by the leader (`admission`); the same below
-    from_uid: Annotated[int, Since(2)] = 0  #: see `Job.from_uid`
+    from_uid: int = 0  #: see `Job.from_uid`
 
 
 class UpdateJob(Record, frozen=True, tag=34):
     """Replace the spec of the job master of a framework job, whose running attempt is outdated from then on. The
     leader has checked that it differs only in fields that may change (`spec.update`). Idempotent by `master`."""
-
-    since: ClassVar[int] = 2
 
     uid: int
     master: GroupSpec
@@ -84,8 +82,8 @@ class CancelJob(Record, frozen=True, tag=2):
     job_id: str
     uid: int = 0  #: 0: any job with this id
     by: str = ""
-    reason: Annotated[str, Since(4)] = ""
-    if_orphan: Annotated[bool, Since(5)] = False  #: whether it is ignored unless the job is in `State.orphans`
+    reason: str = ""
+    if_orphan: bool = False  #: whether it is ignored unless the job is in `State.orphans`
 
 
 class DeleteJob(Record, frozen=True, tag=3):
@@ -110,7 +108,7 @@ class RegisterExecutor(Record, frozen=True, tag=4):
     version: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
     capacity: dict[str, int] = {}
     #: digest of the machine, its boot, and the lock of the data directory; "": unknown
-    location: Annotated[str, Length(0, TOKEN_CHARS_MAX), Since(2)] = ""
+    location: Annotated[str, Length(0, TOKEN_CHARS_MAX)] = ""
 
 
 class ExpireExecutor(Record, frozen=True, tag=5):
@@ -184,7 +182,7 @@ class RerunLost(Record, frozen=True, tag=8):
     missing: bool = False  #: whether its store answered that it does not have the result
     others_from: int = -1  #: first row of other results of that executor whose tasks run again, too; -1: none
     #: if not 0, the output files of the tasks from `index` up to this one are missing, and all of them run again
-    files_stop: Annotated[int, Since(5)] = 0
+    files_stop: int = 0
 
 
 class PauseJob(Record, frozen=True, tag=9):
@@ -194,7 +192,7 @@ class PauseJob(Record, frozen=True, tag=9):
     job_id: str
     uid: int = 0
     by: str = ""
-    reason: Annotated[str, Since(4)] = ""
+    reason: str = ""
 
 
 class ResumeJob(Record, frozen=True, tag=10):
@@ -203,7 +201,7 @@ class ResumeJob(Record, frozen=True, tag=10):
     job_id: str
     uid: int = 0
     by: str = ""
-    reason: Annotated[str, Since(4)] = ""
+    reason: str = ""
 
 
 class RetryTasks(Record, frozen=True, tag=30):
@@ -234,7 +232,7 @@ class SetProject(Record, frozen=True, tag=14):
     tasks_max: Quota = 0
     jobs_max: Quota = 0
     weight: Annotated[int, Between(1, WEIGHT_MAX)] = 1
-    data_bytes_max: Annotated[int, Between(0, 1 << 50), Since(5)] = 0
+    data_bytes_max: Annotated[int, Between(0, 1 << 50)] = 0
 
 
 class DeleteProject(Record, frozen=True, tag=23):
@@ -258,9 +256,9 @@ class PutSchedule(Record, frozen=True, tag=15):
     next_at_ms: Annotated[Millis, Between(0, 1 << 53)]
     paused: bool = False
     spec_bytes: int = 0
-    replaces: Annotated[bool, Since(4)] = False  #: whether an existing schedule is changed instead; it keeps its runs
+    replaces: bool = False  #: whether an existing schedule is changed instead; it keeps its runs
     #: ascending uids of the active runs of a deleted schedule with this name, which a new one takes over
-    runs: Annotated[tuple[int, ...], Since(5)] = ()
+    runs: tuple[int, ...] = ()
 
 
 class DeleteSchedule(Record, frozen=True, tag=16):
@@ -287,8 +285,6 @@ class FireSchedule(Record, frozen=True, tag=17):
 class RewindSchedule(Record, frozen=True, tag=35):
     """Continue a schedule at a time that it has skipped, because the clock was ahead then. Idempotent by `due_at_ms`,
     like FireSchedule."""
-
-    since: ClassVar[int] = 2
 
     name: str
     due_at_ms: Millis  #: `Schedule.next_at_ms` as read by the leader
@@ -334,8 +330,6 @@ class UndrainExecutor(Record, frozen=True, tag=13):
 class SetHold(Record, frozen=True, tag=45):
     """Begin or extend a hold or, with `counts_down`, record how much of it is left; 0 ends it. Idempotent: times are
     not added up, and a countdown is ignored if the hold has been extended since."""
-
-    since: ClassVar[int] = 3
 
     left_ms: Millis
     masters: tuple[str, ...] = ()  #: see `Hold`; (): unchanged
@@ -403,8 +397,6 @@ class PruneJobs(Record, frozen=True, tag=25):
 class SetStorage(Record, frozen=True, tag=36):
     """Set where archived jobs and checkpoints are stored. With a database, the masters drop their own. Idempotent."""
 
-    since: ClassVar[int] = 3
-
     place: str
     url: str = ""
     files_from: str = ""  #: see WriteCheckpoints
@@ -414,8 +406,6 @@ class SetStorage(Record, frozen=True, tag=36):
 class WriteCheckpoints(Record, frozen=True, tag=37):
     """Raise the fence of a holder to `attempt`, and write checkpoints. Rejected if the fence is higher. Idempotent
     until the next write of the same key. See `sched.checkpoints` for two special holders."""
-
-    since: ClassVar[int] = 3
 
     uid: int
     holder: str
@@ -429,25 +419,19 @@ class WriteCheckpoints(Record, frozen=True, tag=37):
 class ImportJobs(Record, frozen=True, tag=38):
     """Add rows from a database to the archive of the masters, before that is used. Idempotent by their keys."""
 
-    since: ClassVar[int] = 3
-
     records: tuple[tuple[int, bytes], ...]  #: uid, and msgpack of `meta.job_records.JobRecord`
 
 
 class DeleteArchived(Record, frozen=True, tag=39):
     """Delete jobs from the archive. Idempotent, because uids are not reused."""
 
-    since: ClassVar[int] = 3
-
     uids: tuple[int, ...]  #: before format 4, and only in the archive of the masters
-    jobs: Annotated[tuple[ArchivedJob, ...], Since(4)] = ()
+    jobs: tuple[ArchivedJob, ...] = ()
 
 
 class UnarchiveJob(Record, frozen=True, tag=46):
     """Return an archived job to the state, so that other commands can change it. A large job needs several of these.
     Nothing is visible before the last one, which has `job`. Idempotent: ignored if the job is in the state."""
-
-    since: ClassVar[int] = 4
 
     uid: int
     part: int = 0  #: counts up; 0 drops the parts of an earlier attempt, and so does PruneJobs
@@ -462,8 +446,8 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     story: Story | None = None
     job: Job | None = None
     is_counted: bool = False  #: whether `State.archived_jobs` includes it
-    steps: Annotated[tuple[Step, ...], Since(5)] = ()
-    signals: Annotated[tuple[Signal, ...], Since(5)] = ()
+    steps: tuple[Step, ...] = ()
+    signals: tuple[Signal, ...] = ()
 
 
 class RestoreJob(Record, frozen=True, tag=26):
@@ -523,23 +507,17 @@ class AskOnce(Record, frozen=True, tag=29):
 class AddToken(Record, frozen=True, tag=47):
     """Accept a token. Idempotent by its id."""
 
-    since: ClassVar[int] = 5
-
     token: AccessToken
 
 
 class RevokeToken(Record, frozen=True, tag=48):
     """Refuse a token, which may be known only from a file of the masters. Idempotent."""
 
-    since: ClassVar[int] = 5
-
     token: AccessToken
 
 
 class UseToken(Record, frozen=True, tag=49):
     """Use up a join token. Idempotent by `by`; see `AccessToken.used_by`."""
-
-    since: ClassVar[int] = 5
 
     id: str
     by: bytes
@@ -548,8 +526,6 @@ class UseToken(Record, frozen=True, tag=49):
 class RevokeCertificates(Record, frozen=True, tag=50):
     """Refuse all certificates with this name that were issued until now. Idempotent, apart from that time."""
 
-    since: ClassVar[int] = 5
-
     name: str
     join_tokens: tuple[str, ...] = ()  #: ids of those with which an executor could get another one
 
@@ -557,15 +533,11 @@ class RevokeCertificates(Record, frozen=True, tag=50):
 class PutSecret(Record, frozen=True, tag=52):
     """Create or replace a secret. Idempotent, apart from the time of the change."""
 
-    since: ClassVar[int] = 5
-
     secret: Secret
 
 
 class DeleteSecret(Record, frozen=True, tag=53):
     """Delete a secret. A repetition is rejected."""
-
-    since: ClassVar[int] = 5
 
     name: str
 
@@ -573,13 +545,9 @@ class DeleteSecret(Record, frozen=True, tag=53):
 class RequireAuth(Record, frozen=True, tag=51):
     """Refuse callers without an identity, which a cluster of an older release accepts until then. Idempotent."""
 
-    since: ClassVar[int] = 5
-
 
 class OpenJoining(Record, frozen=True, tag=59):
     """Let executors join without a token, for at most an hour. Ignored if joining was ever opened or closed."""
-
-    since: ClassVar[int] = 5
 
     until_ms: Millis  #: wall clock
     masters: tuple[str, ...] = ()  #: see `OpenJoin.masters`
@@ -588,15 +556,11 @@ class OpenJoining(Record, frozen=True, tag=59):
 class CloseJoining(Record, frozen=True, tag=60):
     """Require a token from all executors that join from now on. Idempotent: the first reason is kept."""
 
-    since: ClassVar[int] = 5
-
     reason: str
 
 
 class AdmitExecutor(Record, frozen=True, tag=61):
     """Record an executor that joins without a token, or reject it. Idempotent by the name and the key."""
-
-    since: ClassVar[int] = 5
 
     executor: JoinedExecutor
 
@@ -605,8 +569,6 @@ class NoteBuild(Record, frozen=True, tag=54):
     """Add an event to a job that has not ended: an executor builds its environment. A repetition adds another one,
     and changes nothing else."""
 
-    since: ClassVar[int] = 5
-
     uid: int
     executor: str  #: its name
 
@@ -614,8 +576,6 @@ class NoteBuild(Record, frozen=True, tag=54):
 class RecordSteps(Record, frozen=True, tag=55):
     """Begin or end steps of a durable job for one of its tasks; see `StepRequest`. Ignored unless the task is still
     in the placement. Idempotent by the numbers of the steps: none begins or ends twice."""
-
-    since: ClassVar[int] = 5
 
     placement: int
     index: int = 0
@@ -632,8 +592,6 @@ class SuspendJob(Record, frozen=True, tag=56):
     """Place the job master of a durable job again only when a step has ended; see `StepRequest`. Idempotent. Ignored
     if that has happened, or if the placement has ended."""
 
-    since: ClassVar[int] = 5
-
     placement: int
     awaits: int
     after: int
@@ -641,8 +599,6 @@ class SuspendJob(Record, frozen=True, tag=56):
 
 class SendSignal(Record, frozen=True, tag=57):
     """Give a value to the next step of a durable job that waits for this name. Idempotent by `token`."""
-
-    since: ClassVar[int] = 5
 
     job_id: str
     uid: int
@@ -653,8 +609,6 @@ class SendSignal(Record, frozen=True, tag=57):
 
 class EndTimers(Record, frozen=True, tag=58):
     """End steps of durable jobs whose time is over by the wall clock. Idempotent: others are ignored."""
-
-    since: ClassVar[int] = 5
 
     steps: tuple[tuple[int, int], ...]  #: job uid, number
 

@@ -16,7 +16,6 @@ from tiflow.sched.state.attempt_log import add_steps, without_steps
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     MASTERS,
-    WHOLE_ARCHIVE_FORMAT,
     Deleted,
     Executor,
     Failures,
@@ -452,17 +451,13 @@ class State(Tables):
         if draft.restored_from:
             self.restored_from, self.restored_at_ms = draft.restored_from, self.now_ms
         self.persisted = max(self.persisted, draft.persisted)
-        for job, note in draft.pruned:
-            if self.format >= WHOLE_ARCHIVE_FORMAT:
-                self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
+        for job in draft.pruned:
+            self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
-            if note is not None:
-                self.pruned[note.token] = note
         if self.storage.place != MASTERS:  # there, events leave with their job
             _trim(self.events, lambda record: record.events[-1].revision <= self.persisted)
         _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
-        _trim(self.pruned, lambda note: self.now_ms - note.pruned_at_ms > self.limits.submit_window_ms)
 
     def rebuild_indexes(self) -> None:
         """Compute all indexes from the tables, after these were replaced."""

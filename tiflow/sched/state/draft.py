@@ -19,7 +19,6 @@ from tiflow.sched.state.model import (
     JobEvents,
     Placement,
     Project,
-    Pruned,
     ResultRow,
     Retry,
     Saved,
@@ -139,7 +138,7 @@ class Draft:
         self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
-        self.pruned: list[tuple[Job, Pruned | None]] = []  #: jobs that are only in the database from now on
+        self.pruned: list[Job] = []  #: jobs that are only in the database from now on
         self.storage, self.files_from = state.storage, state.files_from
         self.archived: list[ArchiveChange] = []
         self.checkpoints: list[CheckpointChange] = []
@@ -170,7 +169,7 @@ class Draft:
         """Yield the uids of the jobs that are written or removed, or whose groups or steps are."""
         for job in (*self.jobs.values(), *self.deleted_jobs):
             yield job.uid
-        for job, _ in self.pruned:
+        for job in self.pruned:
             yield job.uid
         for uid, _name in self.groups:
             yield uid

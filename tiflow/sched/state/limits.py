@@ -1,13 +1,11 @@
 """The limits that `apply` uses. They are part of the replicated state, so that masters of releases with different
 limits still apply the log with the same result.
 
-A release that changes a limit does so in `admission.LIMITS`; its leader then logs it (`SetLimits`). The defaults here
-apply at the start of a log, and never change.
+The defaults apply at the start of a log, so they must not change once they are released. A later release changes a
+limit in `admission.LIMITS`, and its leader logs the new value (`SetLimits`).
 """
 
-from typing import Annotated
-
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 
 class ClusterLimits(Record, frozen=True):
@@ -18,9 +16,8 @@ class ClusterLimits(Record, frozen=True):
     submit_window_ms: int = 24 * 3_600_000  #: a submission with an older token is rejected
     clock_slack_ms: int = 3_600_000  #: how far the clock of a client, which stamps tokens, may be ahead
     deleted_max: int = 100_000  #: notes of deleted jobs; the oldest are dropped first
-    pruned_max: int = 1_000_000  #: before format 4: tokens of jobs that left the state within `submit_window_ms`
-    clients_max: Annotated[int, Since(4)] = 50_000  #: whose last submission is stored; the oldest are dropped first
-    archived_ids_max: Annotated[int, Since(4)] = 50_000  #: see `ArchivedJobs.uids`
+    clients_max: int = 50_000  #: whose last submission is stored; the oldest are dropped first
+    archived_ids_max: int = 50_000  #: see `ArchivedJobs.uids`
     projects_max: int = 1_000
     schedules_max: int = 1_000
     schedule_runs_max: int = 100  #: active runs per schedule
@@ -32,7 +29,7 @@ class ClusterLimits(Record, frozen=True):
     executors_max: int = 10_000  #: alive at the same time
     executors_dead_max: int = 10_000  #: remembered executors that are not alive; the oldest are dropped first
     drains_max: int = 10_000
-    backlog_per_slot_max: int = 512  #: tasks placed on an executor beyond its slots, per slot
+    backlog_per_slot_max: int = 4_096  #: tasks placed on an executor beyond its slots, per slot
     blocked_max: int = 100  #: blocked tasks per executor, beyond one per slot
     placement_tasks_max: int = 512
 
@@ -53,29 +50,29 @@ class ClusterLimits(Record, frozen=True):
     error_chars_max: int = 1_000
     errors_whole_max: int = 1_000  #: failed tasks per group whose errors are stored with `error_chars_max`
     error_chars_later: int = 100  #: length of the errors of the others
-    rerun_rows_max: int = 20_000  #: result rows that one RerunLost checks
+    rerun_rows_max: int = 2_000  #: result rows that one RerunLost checks
     #: failed tasks of a job that can be retried; the result row of each of them is deleted
     retried_failures_max: int = 200_000
 
     #: limits of the checkpoints that the masters store: of one job, and of all jobs that are not archived
-    job_checkpoints_max: Annotated[int, Since(3)] = 10_000
-    job_checkpoint_bytes_max: Annotated[int, Since(3)] = 4 << 30
-    job_fences_max: Annotated[int, Since(3)] = 2_000
-    checkpoints_max: Annotated[int, Since(3)] = 1_000_000
+    job_checkpoints_max: int = 10_000
+    job_checkpoint_bytes_max: int = 4 << 30
+    job_fences_max: int = 2_000
+    checkpoints_max: int = 1_000_000
 
     #: limits of a durable job. Steps and signals also count as specs
-    job_steps_max: Annotated[int, Since(5)] = 50_000
-    job_step_bytes_max: Annotated[int, Since(5)] = 64 << 20
-    job_signals_max: Annotated[int, Since(5)] = 20_000
-    step_groups_kept: Annotated[int, Since(5)] = 100  #: with more groups, ended ones are dropped
+    job_steps_max: int = 50_000
+    job_step_bytes_max: int = 64 << 20
+    job_signals_max: int = 20_000
+    step_groups_kept: int = 100  #: with more groups, ended ones are dropped
 
-    tokens_max: Annotated[int, Since(5)] = 5_000
-    tokens_kept_ms: Annotated[int, Since(5)] = 3_600_000  #: how long an expired or revoked token is kept, at least
-    revoked_names_max: Annotated[int, Since(5)] = 50_000
-    secrets_max: Annotated[int, Since(5)] = 5_000
-    secrets_bytes_max: Annotated[int, Since(5)] = 4 << 20
-    open_join_ms: Annotated[int, Since(5)] = 3_600_000  #: how long a new cluster can be joined without a token
-    open_join_executors_max: Annotated[int, Since(5)] = 256
+    tokens_max: int = 5_000
+    tokens_kept_ms: int = 3_600_000  #: how long an expired or revoked token is kept, at least
+    revoked_names_max: int = 50_000
+    secrets_max: int = 5_000
+    secrets_bytes_max: int = 4 << 20
+    open_join_ms: int = 3_600_000  #: how long a new cluster can be joined without a token
+    open_join_executors_max: int = 256
 
     events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
     event_chars_max: int = 1_000

@@ -13,12 +13,12 @@ Bit sets are ints: bit i is the i-th task of the record's range.
 
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import Annotated, ClassVar, TypeAlias
+from typing import TypeAlias
 
 from msgspec import field
 
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
-from tiflow.spec.record import Record, Since
+from tiflow.spec.record import Record
 
 ENTRY_BYTES_MAX = 8 << 20
 SUSPECT_LOSSES = 2  #: losses after which a task is a suspect, which is placed apart from other suspects (see `lost`)
@@ -34,8 +34,7 @@ SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its run
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 SCHEDULE_KEEP_MAX = 100  #: number of ended runs that a schedule keeps
 #: from this format on, an archived job is complete, keeps its id, and can return to the state
-WHOLE_ARCHIVE_FORMAT = 4
-FAILED_STARTS_FORMAT = 5  #: from this format on, failed starts are judged by group and by project
+WHOLE_ARCHIVE_FORMAT = 1
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
 
 
@@ -105,8 +104,6 @@ JOB_TERMINAL = frozenset({JobState.CANCELED, JobState.FINISHED, JobState.FAILED}
 class FollowUp(Record, frozen=True):
     """A reference to the job that `on_failure` or `on_success` has started."""
 
-    since: ClassVar[int] = 5
-
     cause: str  #: see `Cause.state`
     id: str = ""
     uid: int = 0
@@ -147,17 +144,17 @@ class Job(Record, frozen=True):
     failed_before: int = 0  #: failed tasks that this RetryTasks did not retry; not counted for `max_failures`
     spec_bytes: int = 0  #: size of `spec` as measured by the leader; the same in other records
     #: uid of the job with whose checkpoints this one starts; 0: none
-    from_uid: Annotated[int, Since(2)] = 0
+    from_uid: int = 0
     #: placements of the job master with a lower id were made before the newest UpdateJob
-    outdated_below: Annotated[int, Since(2)] = 0
+    outdated_below: int = 0
     #: highest attempt of a worker that was removed. New workers start above it, so that the attempts of a name never
     #: repeat: they fence messages, checkpoints and writes to other systems
-    removed_attempt: Annotated[int, Since(2)] = 0
-    unarchived: Annotated[bool, Since(4)] = False  #: whether the archive has an older version
+    removed_attempt: int = 0
+    unarchived: bool = False  #: whether the archive has an older version
     #: whether it had the checkpoints of `from_uid` when it was archived, for archives that lack the fence
-    has_inherited: Annotated[bool, Since(4)] = False
-    follow_up: Annotated[FollowUp | None, Since(5)] = None  #: the newest one since it was submitted or retried
-    parent: Annotated[tuple[int, int] | None, Since(5)] = None  #: uid of the durable job and its step that this is
+    has_inherited: bool = False
+    follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
+    parent: tuple[int, int] | None = None  #: uid of the durable job and its step that this is
 
     @property
     def takes_groups(self) -> bool:
@@ -197,8 +194,8 @@ class Group(Record, frozen=True):
     attempts: int = 0  #: highest attempt number of a task that was placed
     spec_bytes: int = 0  #: size of `spec`
     #: in a durable job: the step of each task. The cursor is at the end; a task that needs a step has no `Retry`
-    steps: Annotated[tuple[int, ...], Since(5)] = ()
-    awaits: Annotated[int, Since(5)] = 0  #: the step for which the job master of a durable job is held, or ANY
+    steps: tuple[int, ...] = ()
+    awaits: int = 0  #: the step for which the job master of a durable job is held, or ANY
 
     @property
     def waiting(self) -> int:
@@ -306,13 +303,11 @@ class Project(Record, frozen=True):
     weight: int = 1  #: share of the slots, relative to other projects
     mod_revision: int = 0
     #: needed blobs, without copies; the leader enforces it. 0: `data.quota` of the masters
-    data_bytes_max: Annotated[int, Since(5)] = 0
+    data_bytes_max: int = 0
 
 
 class ArchivedJob(Record, frozen=True):
     """A short description of a job in the archive."""
-
-    since: ClassVar[int] = 4
 
     id: str
     uid: int
@@ -343,10 +338,10 @@ class Schedule(Record, frozen=True):
     mod_revision: int = 0
     spec_bytes: int = 0
     #: sorted periods [start, stop) whose times have had their run. The times between them were missed, and can still
-    #: run if the clock returns there. (): unknown, because the schedule is from format 1
-    handled_ms: Annotated[tuple[tuple[Millis, Millis], ...], Since(2)] = ()
-    archived_runs: Annotated[tuple[ArchivedJob, ...], Since(4)] = ()  #: those of `runs` that were archived
-    follow_up: Annotated[FollowUp | None, Since(5)] = None  #: the newest one for a run that could not start
+    #: run if the clock returns there.
+    handled_ms: tuple[tuple[Millis, Millis], ...] = ((0, 0),)
+    archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
+    follow_up: FollowUp | None = None  #: the newest one for a run that could not start
 
 
 class Deleted(Record, frozen=True):
@@ -374,7 +369,7 @@ class Executor(Record, frozen=True):
     boot_id: str = ""  #: generated by the process when it starts
     #: resources that its running tasks may use together; cpu and memory are unlimited if missing
     capacity: dict[str, int] = field(default_factory=dict)
-    location: Annotated[str, Since(2)] = ""  #: see `RegisterExecutor`
+    location: str = ""  #: see `RegisterExecutor`
 
 
 class AccessToken(Record, frozen=True):
@@ -496,8 +491,6 @@ class ResultRow(Record, frozen=True):
 class PackedRows(Record, frozen=True):
     """A block of result rows, see `tiflow.sched.state.result_table`."""
 
-    since: ClassVar[int] = 4
-
     uid: int  #: uid of the job
     block: int
     count: int  #: number of rows
@@ -585,13 +578,11 @@ class JobEvents(Record, frozen=True):
     uid: int
     events: tuple[JobEvent, ...]  #: oldest first
     omitted: int = 0  #: number of older events that were dropped because the limit was reached
-    archived: Annotated[bool, Since(3)] = False  #: whether the archive of the masters has older events
+    archived: bool = False  #: whether the archive of the masters has older events
 
 
 class Storage(Record, frozen=True):
     """Where archived jobs and checkpoints are stored."""
-
-    since: ClassVar[int] = 3
 
     place: str = ""  #: MASTERS or DATABASE; "": not decided yet, so in the database that the leader's settings name
     url: str = ""  #: of the database, for masters whose settings name none
@@ -604,8 +595,6 @@ MASTERS, DATABASE = "masters", "database"
 class Saved(Record, frozen=True):
     """A checkpoint that the masters store."""
 
-    since: ClassVar[int] = 3
-
     key: str
     size: int  #: of the value, in bytes
     attempt: int  #: that has written it
@@ -616,8 +605,6 @@ class Saved(Record, frozen=True):
 
 class Signal(Record, frozen=True):
     """A signal to a durable job. It stays when a step has taken its value, so that it is not accepted twice."""
-
-    since: ClassVar[int] = 5
 
     token: str
     name: str
@@ -663,8 +650,6 @@ class History(Record, frozen=True):
     A restored cluster assigns uids that the original may have assigned, too. So a job is identified by its uid and
     the history in which it was submitted. Executors keep their data apart by it (`exec.histories`)."""
 
-    since: ClassVar[int] = 5
-
     id: str  #: "" until the next `MarkState`: two restores of one backup must differ, but not their masters
     after: int = 0  #: its jobs have greater uids than this
     lacks_jobs: bool = False  #: whether the restore has left out archived jobs, whose data must stay
@@ -673,20 +658,8 @@ class History(Record, frozen=True):
 class Submission(Record, frozen=True):
     """The newest submission of a client, see `tiflow.sched.apply.submissions`."""
 
-    since: ClassVar[int] = 4
-
     client: str
     number: int
     id: str  #: of the job, as is `uid`
     uid: int
     at_ms: Millis  #: log time
-
-
-class Pruned(Record, frozen=True):
-    """Before format 4: a job that was archived so recently that its submission may still be repeated."""
-
-    token: str
-    id: str
-    uid: int
-    pruned_at_ms: Millis  #: log time
-    state: str

@@ -7,7 +7,7 @@ empty tables are omitted: so an older release can read a snapshot that does not 
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import starmap
-from typing import Annotated, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
@@ -34,7 +34,6 @@ from tiflow.sched.state.model import (
     PackedRows,
     Placement,
     Project,
-    Pruned,
     ResultRow,
     Retry,
     Saved,
@@ -44,10 +43,10 @@ from tiflow.sched.state.model import (
     Story,
     Submission,
 )
-from tiflow.sched.state.result_table import BlockKey, Rows, numbered, unpack
+from tiflow.sched.state.result_table import BlockKey, Rows, numbered
 from tiflow.sched.state.step_table import share_parts, size_of
 from tiflow.spec.model import Millis
-from tiflow.spec.record import Record, Since, share_defaults
+from tiflow.spec.record import Record, share_defaults
 from tiflow.spec.steps import Step
 
 FRAME_ROWS_MAX = 256
@@ -66,18 +65,18 @@ class Head(Record, frozen=True):
     next_placement: int
     persisted: int = 0
     pruned_total: int = 0
-    storage: Annotated[Storage, Since(3)] = Storage()
-    archived: Annotated[int, Since(3)] = 0
-    files_from: Annotated[str, Since(3)] = ""
+    storage: Storage = Storage()
+    archived: int = 0
+    files_from: str = ""
     restored_from: str = ""
     restored_at_ms: Millis = 0
     limits: ClusterLimits = ClusterLimits()
     digest: int = 0
     marks: tuple[Mark, ...] = ()
-    hold: Annotated[Hold | None, Since(3)] = None
-    submissions_from_ms: Annotated[Millis, Since(4)] = 0
-    access: Annotated[Access, Since(5)] = NO_ACCESS
-    histories: Annotated[tuple[History, ...], Since(5)] = ()
+    hold: Hold | None = None
+    submissions_from_ms: Millis = 0
+    access: Access = NO_ACCESS
+    histories: tuple[History, ...] = ()
 
 
 def encode_state(state: State) -> Iterator[bytes]:
@@ -95,7 +94,7 @@ def encode_state(state: State) -> Iterator[bytes]:
         _Table("placements", map(_pack_placement, _values(state.placements))),
         _Table("ended", starmap(_pack_ended, _items(state.ended))),
         *(_Table("retries", _with_key(key, _values(rows))) for key, rows in state.retries.items()),
-        _packed_rows(state),
+        _Table("packed_rows", _values(results.packed), lambda packed: len(packed.data)),
         _Table("results", _result_rows(_items(results.plain)), _result_size),
         _Table("deleted", _values(state.deleted)),
         _Table("drains", _values(state.drains)),
@@ -104,7 +103,6 @@ def encode_state(state: State) -> Iterator[bytes]:
         _Table("schedules", _values(state.schedules), _schedule_size),
         _Table("events", _values(state.events)),
         _Table("stories", _values(state.stories), _story_size),
-        _Table("pruned", _values(state.pruned)),
         _Table("submissions", _values(state.submissions)),
         _Table("archived_counts", sorted(archived.counts.items())),
         _Table("archived_ids", _items(archived.uids)),
@@ -193,13 +191,6 @@ def _pack_placement(value: Placement) -> _Row:
 
 def _pack_ended(key: tuple[int, str, int], value: Ended) -> _Row:
     return (*key, _bit_sets(value, Ended.__struct_fields__))
-
-
-def _packed_rows(state: State) -> _Table:
-    blocks = _values(state.results.packed)
-    if state.format >= PackedRows.since:
-        return _Table("packed_rows", blocks, lambda packed: len(packed.data))
-    return _Table("results", _result_rows(((one.uid, one.block), unpack(one)) for one in blocks), _result_size)
 
 
 def _result_rows(blocks: Iterable[tuple[BlockKey, Rows]]) -> Iterator[_Row]:
@@ -327,10 +318,6 @@ def _load_stories(state: State, rows: list[Any]) -> None:
     state.stories.update((record.uid, record) for record in convert(rows, list[Story]))
 
 
-def _load_pruned(state: State, rows: list[Any]) -> None:
-    state.pruned.update((record.token, record) for record in convert(rows, list[Pruned]))
-
-
 def _load_checkpoints(state: State, rows: list[Any]) -> None:
     for uid, saved in convert(rows, list[tuple[int, Saved]]):
         state.checkpoints.write(CheckpointChange(uid, {saved.key: saved}))
@@ -377,7 +364,6 @@ _LOADERS: dict[str, Callable[[State, list[Any]], None]] = {
     "schedules": _load_schedules,
     "events": _load_events,
     "stories": _load_stories,
-    "pruned": _load_pruned,
     "checkpoints": _load_checkpoints,
     "fences": _load_fences,
     "steps": _load_steps,

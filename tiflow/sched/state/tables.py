@@ -33,7 +33,6 @@ from tiflow.sched.state.model import (
     Mark,
     Placement,
     Project,
-    Pruned,
     Retry,
     Schedule,
     Storage,
@@ -87,7 +86,6 @@ class Tables:
         events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
         stories: By job uid, in order of the newest step.
         steps: The steps and signals of durable jobs.
-        pruned: By token, in order of pruning.
         submissions: By client, in order of submission.
         submissions_from_ms: Log time from which on no submission was dropped.
         archived_jobs: Counts and ids of the jobs in the archive.
@@ -128,7 +126,6 @@ class Tables:
         self.events: dict[int, JobEvents] = {}
         self.stories: dict[int, Story] = {}
         self.steps = StepTable()
-        self.pruned: dict[str, Pruned] = {}
         self.submissions: dict[str, Submission] = {}
         self.submissions_from_ms: Millis = 0
         self.archived_jobs = ArchivedJobs()
