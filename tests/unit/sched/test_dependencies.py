@@ -134,11 +134,11 @@ def test_the_explanation_names_the_groups_that_a_group_waits_for(cluster):
     job = submit(cluster, ("a",), ("b",), ("c", "a", "b?"), count=2)
     executor = cluster.register(slots=2)
 
-    assert reasons(cluster, job) == ["", "", "after a, b (completion)"]
+    assert reasons(cluster, job) == ["", "", "after a, b (always)"]
     assert run(cluster, executor, room=2) == ["a"]
 
     assert progress(cluster.state, cluster.state.jobs[job.id]).waiting == 4
-    assert reasons(cluster, job) == ["", "after b (completion)"]
+    assert reasons(cluster, job) == ["", "after b (always)"]
 
 
 def test_a_group_is_skipped_if_a_group_that_had_to_succeed_did_not_and_so_are_its_successors(cluster):

@@ -140,6 +140,7 @@ def test_the_oldest_jobs_are_pruned_first_and_after_their_retention(
 
 
 def test_pruning_reduces_the_state_and_the_snapshot(cluster: Cluster):
+    cluster.limit(clients_max=1, archived_ids_max=1)
     empty = len(b"".join(cluster.machine.snapshot()))
     for number in range(60):
         finished(cluster, f"j{number}", count=4, results=b"\x94\xc4\x64" + b"r" * 100)

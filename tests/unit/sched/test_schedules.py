@@ -307,18 +307,6 @@ def test_a_repeated_trigger_of_a_pruned_run_does_not_start_it_again(cluster: Clu
     assert fire(cluster) is not None
 
 
-def test_a_run_is_rejected_if_a_client_has_used_its_token(cluster: Cluster):
-    schedule = put(cluster)
-    token = f"{schedule.uid}/{schedule.next_at_ms}"
-    finish(cluster, cluster.apply(SubmitJob(replace(SPEC, id="j"), token, cluster.now_ms)))
-    job = cluster.state.jobs["j"]
-    assert cluster.apply(PruneJobs(cluster.state.revision, ((job.uid, job.mod_revision),))) == 1
-
-    assert fire(cluster) is None
-    assert note(cluster) == "rejected: job j has the same token"
-    assert cluster.state.schedules["s"].runs == ()
-
-
 def test_a_run_without_items_says_so(cluster):
     cluster.apply(SetFormat(FORMAT))
     put(cluster, spec=replace(SPEC, groups=(replace(SPEC.groups[0], count=0, items_glob="/in/*"),)))

@@ -85,8 +85,9 @@ def test_a_late_repeat_of_a_submission_does_not_run_a_deleted_job_again(cluster)
 
     cluster.now_ms += LIMITS.submit_window_ms + 1
 
+    assert cluster.apply(SubmitJob(job.spec, job.token, submitted_ms)).uid == job.uid
     with pytest.raises(FailedPrecondition, match="older than 24 h"):
-        cluster.apply(SubmitJob(job.spec, job.token, submitted_ms))
+        cluster.apply(SubmitJob(job.spec, "a token that the state does not know", submitted_ms))
     assert not cluster.state.jobs
 
 
@@ -229,6 +230,7 @@ def test_a_placed_range_is_not_placed_again(cluster):
 
 
 def test_an_executor_gets_at_most_its_slots_and_its_backlog(cluster):
+    cluster.limit(backlog_per_slot_max=512)
     job, executor = cluster.submit(count=2_000), cluster.register(slots=1)
     places = tuple(
         Place(job.uid, "g", start, stop, 1, executor.uid, executor.incarnation)
