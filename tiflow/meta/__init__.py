@@ -1,4 +1,20 @@
-"""Durable job metadata in a SQL database: an archive that scheduling never waits for.
+"""Jobs in SQL tables and checkpoints in files: everything that a master stores outside its log.
 
-`projector` keeps the database up to date with the replicated state, and `history` reads jobs back.
+The same tables (`tables`) exist in two places:
+
+- Each master has the *archive*, a SQLite file with the ended jobs that have left the replicated state
+  (`archive_file`). Masters copy it from each other, and into backups, in pages of `job_records`. Large checkpoints
+  are separate files next to it (`value_files`).
+- The optional *metadata database*, usually MySQL, is a mirror. It has every job, running or ended, with its events
+  and its newest checkpoints, but without results and steps. It keeps the jobs that have expired on the masters.
+
+`queries` reads jobs from either place. Only the leader writes to the mirror: the `projector` asks its source what has
+changed since the position that the database has recorded, and `writer` stores these changes (`records`) together with
+the new position in one transaction. Scheduling never waits for the mirror.
+
+After a cluster has lost all its disks, `takeover` finds the unfinished jobs in the mirror and assigns the database to
+the new cluster. `schema` creates and migrates the tables of both places with the scripts in `migrations`.
+
+This package knows nothing of Raft or of requests; `tiflow.master.archive` connects it to them. Except for the
+projector, all functions block, so callers run them in threads.
 """

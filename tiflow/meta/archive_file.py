@@ -4,30 +4,46 @@ One more table lists the job that each change has concerned. So another master g
 since its own position, with their current rows. These may include later changes, which does no harm: all are
 committed, and it writes them again in order. A job that runs for years has any number of changes that only add
 events; for these, only their own events are read.
+
+That list would grow forever, so the changes of removed jobs are dropped up to a *horizon*. A master whose position is
+before the horizon of its source would miss removals, and must start again with an empty file.
 """
 
 import sqlite3
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import sqlalchemy as sa
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from tiflow.meta import schema
 from tiflow.meta.job_records import PAGE_JOBS, JobRecord, read_records, write_records
 from tiflow.meta.queries import History
 from tiflow.meta.records import EventRow
-from tiflow.meta.tables import JOB_EVENTS, PROJECTION
-from tiflow.meta.writer import read_projection, upsert
-from tiflow.sched.apply.archive import ALL_JOBS
-from tiflow.sched.state.model import MASTERS
+from tiflow.meta.tables import JOB_EVENTS, JOBS
+from tiflow.meta.writer import chunks
+from tiflow.sched.state.model import ArchivedJob, JobState
+from tiflow.spec.model import Millis
 
 FILE_NAME: Final = "archive.db"
+#: The horizon stays at least this many changes behind the position. It moves in steps of this size, so that it rarely
+#: moves while another master copies the archive.
+HORIZON_STEP = 1_000_000
+
+OWN_TABLES = sa.MetaData()
+#: A single row with the fields of `Extent`; none before the first write.
+EXTENT = sa.Table(
+    "extent",
+    OWN_TABLES,
+    sa.Column("position", sa.BigInteger, nullable=False),
+    sa.Column("horizon", sa.BigInteger, nullable=False),
+    sa.Column("size_bytes", sa.BigInteger, nullable=False),
+)
 CHANGES = sa.Table(
     "changes",
-    sa.MetaData(),
+    OWN_TABLES,
     sa.Column("number", sa.Integer, primary_key=True, autoincrement=False),
     sa.Column("uid", sa.BigInteger, nullable=False),
     # the revisions of the events, if the change has nothing else
@@ -42,6 +58,21 @@ class Page(Struct, frozen=True):
     after: int
     to: int
     changes: tuple[tuple[int, JobRecord], ...] = ()  #: with their numbers, ascending
+    horizon: int = 0  #: of the archive from which the page was read
+
+
+class Extent(Struct, frozen=True):
+    """How much an archive contains."""
+
+    position: int = 0  #: the number of its last change
+    horizon: int = 0  #: all jobs that were removed up to this change are gone, and their changes are not listed
+    size_bytes: int = 0  #: the sum of `JobRow.archived_bytes`
+
+    def can_take(self, page: Page) -> bool:
+        """Whether the source of the page still lists all removals that this archive needs."""
+        if 0 < self.position < self.horizon:  # it has begun to copy an archive with this horizon
+            return page.horizon == self.horizon
+        return self.position == 0 or page.horizon <= self.position
 
 
 class ArchiveFile:
@@ -53,28 +84,32 @@ class ArchiveFile:
         self._engine = sa.create_engine(sa.URL.create("sqlite", database=str(self.path)), hide_parameters=True)
         sa.event.listen(self._engine, "connect", _configure)
         self._has_tables = False
-        self.history = History(self._engine, MASTERS)
+        self.history = History(self._engine)
 
-    def position(self) -> int:
-        """Return the number of the last change on disk."""
+    def extent(self) -> Extent:
         if not self.path.exists():
-            return 0
+            return Extent()
         self._create_tables()
-        found = read_projection(self._engine)
-        return 0 if found is None else found[1].revision
+        with self._engine.connect() as connection:
+            return _extent(connection)
 
-    def write(self, page: Page) -> None:
-        """Write a page that begins at the current position, atomically and durably."""
+    def write(self, page: Page) -> Extent:
+        """Write a page that begins at the current position, atomically and durably. Return the new extent."""
         self._create_tables()
+        uids = {record.uid for _, record in page.changes}
         with self._engine.begin() as connection:
-            position = {"id": 1, "cluster_id": MASTERS, "revision": page.to, "pruned": 0}
-            connection.execute(upsert("sqlite", PROJECTION), position)
+            old = _extent(connection)
+            replaced_bytes = _size_of(connection, uids)
             write_records(connection, (record for _, record in page.changes))
             if page.changes:
                 connection.execute(CHANGES.insert(), [_change_row(*change) for change in page.changes])
-            for number, record in page.changes:
-                if record.uid == ALL_JOBS:
-                    connection.execute(CHANGES.delete().where(CHANGES.c.number < number))
+            horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
+            if horizon > old.horizon:
+                _drop_changes_of_removed_jobs(connection, horizon)
+            new = Extent(page.to, horizon, old.size_bytes - replaced_bytes + _size_of(connection, uids))
+            connection.execute(EXTENT.delete())
+            connection.execute(EXTENT.insert(), asdict(new))
+        return new
 
     def read(self, after: int, until: int) -> Page:
         """Return the first page of the changes between two positions, both of which this archive has reached."""
@@ -82,11 +117,45 @@ class ArchiveFile:
         with self._engine.connect() as connection:
             connection.exec_driver_sql("BEGIN")  # all queries see the same version
             rows = connection.execute(query.order_by(CHANGES.c.number).limit(PAGE_JOBS)).all()
-            # each change gives the whole job, and a large one is imported in many: only the last is needed
-            needed = [row for row, later in pairwise(rows) if not (row.first is None and row[1:] == later[1:])]
-            changes = tuple(_read_changes(connection, [*needed, *rows[-1:]]))
-        is_last = not rows or (changes[-1][0] == rows[-1].number and len(rows) < PAGE_JOBS)
-        return Page(after, until if is_last else changes[-1][0], changes)
+            changes = tuple(_read_changes(connection, rows))
+            horizon = _extent(connection).horizon
+        is_last = len(changes) == len(rows) and len(rows) < PAGE_JOBS
+        return Page(after, until if is_last else changes[-1][0], changes, horizon)
+
+    def records(self, uids: Sequence[int]) -> list[JobRecord]:
+        """Return the records of the first of these jobs, as many as make a page."""
+        with self._engine.connect() as connection:
+            connection.exec_driver_sql("BEGIN")
+            return read_records(connection, uids)
+
+    def expirable(
+        self, ended_before_ms: Millis, size_bytes_max: int, kept: Container[int], limit: int
+    ) -> dict[ArchivedJob, int]:
+        """Return up to `limit` jobs that should expire, with their `mod_revision`, but none with a uid in `kept`.
+
+        First come the jobs that ended before a time. While the remaining jobs are larger than `size_bytes_max`, the
+        succeeded jobs follow, and then all others. Within each class, the job that ended first expires first.
+        """
+        is_old = JOBS.c.ended_at_ms < ended_before_ms
+        has_succeeded = JOBS.c.state == str(JobState.FINISHED)
+        names = ("id", "uid", "state", "submitted_at_ms", "ended_at_ms", "mod_revision", "archived_bytes")
+        oldest_first = sa.select(*(JOBS.c[name] for name in names)).order_by(JOBS.c.ended_at_ms)
+        found: dict[ArchivedJob, int] = {}
+        with self._engine.connect() as connection:
+            connection.exec_driver_sql("BEGIN")
+            excess_bytes = _extent(connection).size_bytes - size_bytes_max
+            for condition in (is_old, ~is_old & has_succeeded, ~is_old & ~has_succeeded):
+                with connection.execute(oldest_first.where(condition)) as rows:
+                    for row in rows:
+                        if len(found) == limit or (excess_bytes <= 0 and condition is not is_old):
+                            return found
+                        if row.uid not in kept:
+                            job = ArchivedJob(row.id, row.uid, row.state, row.submitted_at_ms, row.ended_at_ms)
+                            found[job] = row.mod_revision
+                            excess_bytes -= row.archived_bytes
+                if excess_bytes <= 0:
+                    break
+        return found
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""
@@ -102,10 +171,29 @@ class ArchiveFile:
     def _create_tables(self) -> None:
         if not self._has_tables:
             schema.ensure(self._engine)
-            CHANGES.create(self._engine, checkfirst=True)
-            with self._engine.begin() as connection:  # in MySQL, every index ends with the primary key anyway
-                connection.exec_driver_sql("CREATE INDEX IF NOT EXISTS jobs_by_state_and_uid ON jobs (state, uid)")
+            OWN_TABLES.create_all(self._engine)
+            with self._engine.begin() as connection:
+                for columns in (("state", "uid"), ("state", "ended_at_ms"), ("ended_at_ms",)):
+                    name = "_and_".join(columns)
+                    connection.exec_driver_sql(
+                        f"CREATE INDEX IF NOT EXISTS jobs_by_{name} ON jobs ({', '.join(columns)})"
+                    )
             self._has_tables = True
+
+
+def _extent(connection: sa.Connection) -> Extent:
+    row = connection.execute(sa.select(EXTENT)).first()
+    return Extent() if row is None else Extent(*row)
+
+
+def _size_of(connection: sa.Connection, uids: set[int]) -> int:
+    total = sa.select(sa.func.sum(JOBS.c.archived_bytes))
+    return sum(connection.scalar(total.where(JOBS.c.uid.in_(part))) or 0 for part in chunks(uids))
+
+
+def _drop_changes_of_removed_jobs(connection: sa.Connection, horizon: int) -> None:
+    has_no_rows = [~sa.exists().where(table.c.uid == CHANGES.c.uid) for table in (JOBS, JOB_EVENTS)]
+    connection.execute(CHANGES.delete().where(CHANGES.c.number <= horizon, *has_no_rows))
 
 
 def _change_row(number: int, record: JobRecord) -> dict[str, int | None]:
@@ -117,7 +205,7 @@ def _change_row(number: int, record: JobRecord) -> dict[str, int | None]:
 
 def _read_changes(connection: sa.Connection, rows: Sequence[Any]) -> Iterator[tuple[int, JobRecord]]:
     """Yield number and record of the first of these rows of CHANGES, as many as make a page."""
-    jobs = iter(read_records(connection, [row.uid for row in rows if row.first is None], checkpoints=True))
+    jobs = iter(read_records(connection, [row.uid for row in rows if row.first is None]))
     events = sa.select(JOB_EVENTS).order_by(*JOB_EVENTS.primary_key)
     for row in rows:
         if row.first is not None:

@@ -1,4 +1,4 @@
-"""All rows of a job as one value, to copy them between masters, databases and backups. All functions block."""
+"""All rows of a job as one value, to copy them between masters and backups. All functions block."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -9,10 +9,9 @@ import sqlalchemy as sa
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from tiflow.meta.records import EventRow, JobRow, archive_parts
+from tiflow.meta.records import EventRow, JobRow
 from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOBS, TABLES_OF_A_JOB
-from tiflow.meta.writer import delete_rows, read_archives, upsert, write_archives
-from tiflow.sched.apply.archive import ALL_JOBS
+from tiflow.meta.writer import checkpoint_row, delete_rows, read_archives, write_archives, write_rows
 from tiflow.sched.state.model import Saved
 
 PAGE_JOBS: Final = 200
@@ -20,22 +19,21 @@ PAGE_BYTES: Final = 2 << 20  #: a page ends with the job that exceeds this size
 
 
 class JobRecord(Struct, frozen=True, omit_defaults=True):
-    """Rows to add for a job, or its deletion. With `job`, its checkpoints replace all earlier ones. Writing it again
-    changes nothing. It is a part of the log's format."""
+    """Rows to add for a job, or its deletion. With `job`, its body and checkpoints replace all earlier ones. Writing
+    it again changes nothing. It is a part of the format of backups."""
 
     uid: int
     job: JobRow | None = None  #: without its spec, which is in the body, too
     events: tuple[EventRow, ...] = ()
     body: bytes = b""  #: see JOB_ARCHIVES
-    offset: int = 0  #: position of `body` in the whole one, if that is written in parts
     checkpoints: tuple[Saved, ...] = ()  #: with their values
     deleted: bool = False
 
 
-def read_records(connection: sa.Connection, uids: Sequence[int], *, checkpoints: bool) -> list[JobRecord]:
+def read_records(connection: sa.Connection, uids: Sequence[int]) -> list[JobRecord]:
     """Return the records of the first of these jobs, as many as make a page. A job without rows is `deleted`."""
     sizes: Counter[int] = Counter()
-    for column in (JOB_ARCHIVES.c.body, JOB_CHECKPOINTS.c.value)[: 1 + checkpoints]:
+    for column in (JOB_ARCHIVES.c.body, JOB_CHECKPOINTS.c.value):
         uid = column.table.c.uid
         query = sa.select(uid, sa.func.sum(sa.func.length(column))).where(uid.in_(uids)).group_by(uid)
         sizes.update({row[0]: int(row[1]) for row in connection.execute(query)})
@@ -43,34 +41,31 @@ def read_records(connection: sa.Connection, uids: Sequence[int], *, checkpoints:
     uids = [uid for uid, size in zip(uids, before, strict=False) if size < PAGE_BYTES]
 
     def rows(table: sa.Table) -> Iterable[Any]:
-        columns = [column for column in table.c if column is not JOBS.c.spec]
-        return connection.execute(sa.select(*columns).where(table.c.uid.in_(uids)).order_by(*table.primary_key))
+        return connection.execute(sa.select(table).where(table.c.uid.in_(uids)).order_by(*table.primary_key))
 
-    jobs = {row.uid: JobRow(**row._mapping, spec=b"") for row in rows(JOBS)}
+    jobs = {row["uid"]: JobRow(**row) for row in connection.execute(JOBS.select().where(JOBS.c.uid.in_(uids))).mappings()}
     bodies = read_archives(connection, uids)
     events, saved = defaultdict(list), defaultdict(list)
     for row in rows(JOB_EVENTS):
         events[row.uid].append(EventRow(*row))
-    for row in rows(JOB_CHECKPOINTS) if checkpoints else ():
+    for row in rows(JOB_CHECKPOINTS):
         saved[row.uid].append(saved_of(row))
-    return [
-        JobRecord(uid, jobs.get(uid), tuple(events[uid]), bodies.get(uid, b""), checkpoints=tuple(saved[uid]))
-        if uid in jobs or uid in events or uid in bodies or uid in saved
-        else JobRecord(uid, deleted=True)
-        for uid in uids
-    ]
+
+    def record(uid: int) -> JobRecord:
+        if uid not in jobs and not events[uid]:
+            return JobRecord(uid, deleted=True)
+        return JobRecord(uid, jobs.get(uid), tuple(events[uid]), bodies.get(uid, b""), tuple(saved[uid]))
+
+    return [record(uid) for uid in uids]
 
 
 def write_records(connection: sa.Connection, records: Iterable[JobRecord]) -> None:
     """Write records in order."""
     for deleted, same in groupby(records, lambda record: record.deleted):
-        if not deleted:
-            _add(connection, list(same))
-        elif ALL_JOBS in (uids := [record.uid for record in same]):
-            for table in TABLES_OF_A_JOB:
-                connection.execute(table.delete())
+        if deleted:
+            delete_rows(connection, TABLES_OF_A_JOB, [record.uid for record in same])
         else:
-            delete_rows(connection, TABLES_OF_A_JOB, uids)
+            _add(connection, list(same))
 
 
 def saved_of(row: Any) -> Saved:
@@ -79,30 +74,10 @@ def saved_of(row: Any) -> Saved:
 
 
 def _add(connection: sa.Connection, records: list[JobRecord]) -> None:
-    bodies: dict[int, bytes] = {}
-    split: dict[int, bool] = {}
-    saved: dict[int, tuple[Saved, ...]] = {}
-    for record in records:
-        uid = record.uid
-        if record.offset and uid not in bodies:
-            bodies |= read_archives(connection, [uid])
-            split[uid] = bool(connection.scalar(sa.select(JOBS.c.info).where(JOBS.c.uid == uid)))
-        if record.body:
-            bodies[uid] = bodies.get(uid, b"")[: record.offset] + record.body
-        if record.job is not None:
-            split[uid], saved[uid] = bool(record.job.info), ()
-        saved[uid] = saved.get(uid, ()) + record.checkpoints
-    write_archives(connection, {uid: archive_parts(one, split=split.get(uid, False)) for uid, one in bodies.items()})
-    delete_rows(connection, (JOB_CHECKPOINTS,), [record.uid for record in records if record.job is not None])
-    checkpoints = [
-        {"uid": uid, "key": one.key, "value": one.value, "attempt": one.attempt, "updated_at_ms": one.at_ms}
-        for uid, values in saved.items()
-        for one in values
-    ]
-    for table, rows in (
-        (JOBS, [asdict(record.job) for record in records if record.job is not None]),
-        (JOB_EVENTS, [asdict(event) for record in records for event in record.events]),
-        (JOB_CHECKPOINTS, checkpoints),
-    ):
-        if rows:
-            connection.execute(upsert(connection.dialect.name, table), rows)
+    write_rows(connection, JOB_EVENTS, [asdict(event) for record in records for event in record.events])
+    write_rows(connection, JOBS, [asdict(record.job) for record in records if record.job is not None])
+    newest = {record.uid: record for record in records if record.job is not None}
+    write_archives(connection, {uid: record.body for uid, record in newest.items()})
+    delete_rows(connection, (JOB_CHECKPOINTS,), newest)
+    checkpoints = [checkpoint_row(uid, saved) for uid, record in newest.items() for saved in record.checkpoints]
+    write_rows(connection, JOB_CHECKPOINTS, checkpoints)

@@ -8,25 +8,21 @@ from pathlib import Path
 from typing import Any, Final
 
 import sqlalchemy as sa
-from alembic.config import Config
-from alembic.runtime.environment import EnvironmentContext
+from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.meta.tables import open_engine, reason
+from tiflow.meta.tables import METADATA, open_engine, reason
 
 LOCK_NAME: Final = "tiflow-metadata-schema"
 LOCK_WAIT_S: Final = 30  #: maximum wait for another migration, in seconds
 STEP_S_MAX: Final = 3_600  #: time limit of one statement, in seconds; large tables take long
 BASE: Final = "base"  #: an empty database
-#: The newest version only adds what the previous release ignores. The database records it as the version before, so
-#: that masters of that release continue to use it during an upgrade. It is recognized by the table that it adds.
-COMPATIBLE, RECORDED_AS, ADDED_TABLE = "0004", "0003", "job_archive_parts"
 
 
-class NewerSchema(Exception):
-    """The schema of the database is newer than this release."""
+class UnknownSchema(Exception):
+    """This release cannot use the tables of the database."""
 
 
 @cache
@@ -36,14 +32,13 @@ def known() -> tuple[str, ...]:
 
 
 def current(engine: sa.Engine) -> str:
-    """Return the schema version of the database; BASE if it is empty or was created before schema versions
-    existed."""
+    """Return the schema version of the database; BASE if it has no tables of tiflow."""
     with engine.connect() as connection:
         return _current(connection)
 
 
 def ensure(engine: sa.Engine) -> str:
-    """Upgrade the database to the newest known version. Return its previous version. Raises NewerSchema,
+    """Upgrade the database to the newest known version. Return its previous version. Raises UnknownSchema,
     SQLAlchemyError."""
     before = current(engine)
     newest = known()[-1]
@@ -55,12 +50,14 @@ def ensure(engine: sa.Engine) -> str:
 
 def migrate(engine: sa.Engine, to: str) -> str:
     """Upgrade or downgrade the database to version `to`. Return its previous version. Only one migration runs at a
-    time. Raises InvalidArgument (unknown version), NewerSchema, SQLAlchemyError."""
+    time. Raises InvalidArgument (unknown version), UnknownSchema, SQLAlchemyError."""
     target = _target(to)
     with _locked(engine) as connection:
         before = _current(connection)
         _check_known(before)
-        _run(before, target, connection=connection)
+        if before == BASE != target:
+            _check_no_foreign_tables(connection)
+        _run(MigrationContext.configure(connection), before, target)
     return before
 
 
@@ -69,13 +66,16 @@ def sql(engine: sa.Engine, to: str) -> str:
     target, before = _target(to), current(engine)
     _check_known(before)
     out = io.StringIO()
-    _run(before, target, dialect_name=engine.dialect.name, out=out)
+    options: dict[str, Any] = {"as_sql": True, "output_buffer": out}
+    if before != BASE:
+        options["starting_rev"] = before
+    _run(MigrationContext.configure(dialect_name=engine.dialect.name, opts=options), before, target)
     return out.getvalue()
 
 
 def refuse(error: Exception) -> FailedPrecondition | Unavailable:
     """Convert an error of this module or of the database to a TiflowError."""
-    if isinstance(error, NewerSchema):
+    if isinstance(error, UnknownSchema):
         return FailedPrecondition(str(error))
     return Unavailable(f"the metadata database does not answer: {reason(error)}")
 
@@ -86,8 +86,7 @@ def _scripts() -> ScriptDirectory:
 
 
 def _current(connection: sa.Connection) -> str:
-    recorded = MigrationContext.configure(connection).get_current_revision() or BASE
-    return COMPATIBLE if recorded == RECORDED_AS and sa.inspect(connection).has_table(ADDED_TABLE) else recorded
+    return MigrationContext.configure(connection).get_current_revision() or BASE
 
 
 def _target(to: str) -> str:
@@ -101,31 +100,40 @@ def _target(to: str) -> str:
 
 def _check_known(version: str) -> None:
     versions = known()
-    if version != BASE and version not in versions:
-        raise NewerSchema(
-            f"the database has schema {version}, but this release only knows {versions[-1]}; upgrade this master, or "
-            "downgrade the database with the newer release (`tiflow metadata migrate --to`)"
+    if version == BASE or version in versions:
+        return
+    if version.startswith("0"):
+        raise UnknownSchema(
+            f"the database has schema {version} of a development version, which cannot be migrated; set "
+            "[metadata] url to a new, empty database"
         )
+    raise UnknownSchema(
+        f"the database has schema {version}, but this release only knows {versions[-1]}; upgrade this master, or "
+        "downgrade the database with the newer release (`tiflow metadata migrate --to`)"
+    )
 
 
-def _run(before: str, target: str, **options: Any) -> None:
+def _check_no_foreign_tables(connection: sa.Connection) -> None:
+    """Refuse a database without a schema version whose tables were not created by an interrupted migration."""
+    inspector = sa.inspect(connection)
+    for name in sorted(METADATA.tables.keys() & inspector.get_table_names()):
+        columns = {column["name"] for column in inspector.get_columns(name)}
+        if columns != set(METADATA.tables[name].columns.keys()):
+            raise UnknownSchema(
+                f"the database has a table {name} of another program; set [metadata] url to a new, empty database"
+            )
+
+
+def _run(context: MigrationContext, before: str, target: str) -> None:
+    """Run the scripts between two versions, and record the version after each script."""
     scripts, order = _scripts(), [BASE, *known()]
-    up = order.index(target) >= order.index(before)
-    out = options.pop("out", None)
-
-    def steps(revision: Any, _context: MigrationContext) -> Any:
-        return scripts._upgrade_revs(target, revision) if up else scripts._downgrade_revs(target, revision)
-
-    printed = {"as_sql": True, "starting_rev": before if before != BASE else None} if out is not None else {}
-    with EnvironmentContext(Config(), scripts, fn=steps, destination_rev=target, **printed) as run:
-        # MySQL commits each DDL statement anyway, and on SQLite the lock already is a transaction
-        run.configure(transactional_ddl=False, output_buffer=out, **options)
-        if before == COMPATIBLE != target:
-            run.execute(f"UPDATE alembic_version SET version_num = '{COMPATIBLE}'")
-        if before != target:
-            run.run_migrations()
-        if before != COMPATIBLE == target:
-            run.execute(f"UPDATE alembic_version SET version_num = '{RECORDED_AS}'")
+    start, stop = order.index(before), order.index(target)
+    for index in range(start + 1, stop + 1):
+        scripts.get_revision(order[index]).module.upgrade(Operations(context))
+        context.stamp(scripts, order[index])
+    for index in range(start, stop, -1):
+        scripts.get_revision(order[index]).module.downgrade(Operations(context))
+        context.stamp(scripts, order[index - 1])
 
 
 @contextmanager

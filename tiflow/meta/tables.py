@@ -1,4 +1,4 @@
-"""The tables of the metadata database, and the connection to it.
+"""The tables of the archive and of the metadata database, and the connection to the database.
 
 All values come from the replicated state: there are no defaults, auto-increments or timestamps of the database. So
 projecting a revision twice writes the same rows.
@@ -41,28 +41,29 @@ _TEXT = sa.Text().with_variant(mysql.TEXT(charset="utf8mb4"), "mysql", "mariadb"
 
 METADATA = sa.MetaData()
 
-#: A single row: the cluster that owns the database, and the revision of the database.
+#: A single row: the cluster that owns the database, and the position of the database. Empty in an archive.
 PROJECTION = sa.Table(
     "projection",
     METADATA,
     sa.Column("id", sa.SmallInteger, primary_key=True, autoincrement=False),  # always 1
     sa.Column("cluster_id", _name(128), nullable=False),
+    sa.Column("term", sa.BigInteger, nullable=False),  # of the only leader that may write
     sa.Column("revision", sa.BigInteger, nullable=False),
-    sa.Column("pruned", sa.BigInteger, nullable=False),  # number of jobs that the masters have pruned so far
+    sa.Column("archived", sa.BigInteger, nullable=False),
 )
 
 JOBS = sa.Table(
     "jobs",
     METADATA,
     sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
-    # Not unique: pruned jobs stay here, and their ids may be reused. Besides, MySQL's upsert acts on any unique key,
+    # Not unique: expired jobs stay here, and their ids may be reused. Besides, MySQL's upsert acts on any unique key,
     # so a unique `id` would let a new job overwrite an older one.
     sa.Column("id", _name(128), nullable=False, index=True),
-    sa.Column("cluster_id", _name(128), nullable=False),
     sa.Column("state", _name(32), nullable=False, index=True),
     sa.Column("type", _name(32), nullable=False),
     sa.Column("spec", _BYTES, nullable=False),
     sa.Column("token", _text(128), nullable=False),
+    sa.Column("from_uid", sa.BigInteger, nullable=False),
     sa.Column("priority", sa.Integer, nullable=False),
     sa.Column("total", sa.BigInteger, nullable=False),
     sa.Column("succeeded", sa.BigInteger, nullable=False),
@@ -71,7 +72,8 @@ JOBS = sa.Table(
     sa.Column("submitted_at_ms", sa.BigInteger, nullable=False),
     sa.Column("started_at_ms", sa.BigInteger, nullable=False),
     sa.Column("ended_at_ms", sa.BigInteger, nullable=False),
-    sa.Column("mod_revision", sa.BigInteger, nullable=False),
+    sa.Column("mod_revision", sa.BigInteger, nullable=False, index=True),
+    sa.Column("archived_bytes", sa.BigInteger, nullable=False),
     sa.Column("info", _BYTES, nullable=True),
 )
 
@@ -95,28 +97,13 @@ JOB_CHECKPOINTS = sa.Table(
     sa.Column("value", _BYTES, nullable=False),
     sa.Column("attempt", sa.Integer, nullable=False),  # attempt of the job master that wrote the value
     sa.Column("updated_at_ms", sa.BigInteger, nullable=False),
+    sa.Column("file", _name(128), nullable=False),  # name of the value's file on the masters; "": it is small
 )
 
-#: The attempt of each holder (a job master or worker) that may write checkpoints, and the term of the leader that may
-#: do so for it. A fence is only ever raised.
-JOB_FENCES = sa.Table(
-    "job_fences",
-    METADATA,
-    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
-    sa.Column("holder", _name(255), primary_key=True),
-    sa.Column("attempt", sa.Integer, nullable=False),
-    sa.Column("term", sa.BigInteger, nullable=False),
-)
-#: The archived state of each job that has ended: a snapshot that contains only this job, compressed with zlib.
+#: The archived state of each job that has ended: a snapshot that contains only this job, compressed with zlib. It is
+#: split into parts, numbered from 0, that each fit into one statement.
 JOB_ARCHIVES = sa.Table(
     "job_archives",
-    METADATA,
-    sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
-    sa.Column("body", _BYTES, nullable=False),
-)
-#: The rest of an archive that is too large for one statement, in parts from 1 on.
-JOB_ARCHIVE_PARTS = sa.Table(
-    "job_archive_parts",
     METADATA,
     sa.Column("uid", sa.BigInteger, primary_key=True, autoincrement=False),
     sa.Column("part", sa.Integer, primary_key=True, autoincrement=False),
@@ -124,7 +111,7 @@ JOB_ARCHIVE_PARTS = sa.Table(
 )
 
 #: All tables with rows of a job, by its uid.
-TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_FENCES, JOB_ARCHIVES, JOB_ARCHIVE_PARTS)
+TABLES_OF_A_JOB = (JOBS, JOB_EVENTS, JOB_CHECKPOINTS, JOB_ARCHIVES)
 TERMINAL = tuple(sorted(str(state) for state in JOB_TERMINAL))
 UNFINISHED = tuple(sorted(str(state) for state in JobState if state not in JOB_TERMINAL))
 

@@ -8,10 +8,9 @@ from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition
 from tiflow.meta import schema
-from tiflow.meta.moving import is_abandoned
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
-from tiflow.meta.tables import JOB_ARCHIVES, JOB_CHECKPOINTS, JOB_EVENTS, JOB_FENCES, JOBS, PROJECTION, TERMINAL
+from tiflow.meta.tables import JOBS, PROJECTION, TABLES_OF_A_JOB, TERMINAL
 from tiflow.meta.writer import read_projection
 from tiflow.sched.state.model import JobState
 
@@ -36,7 +35,7 @@ class LostCluster(Struct, frozen=True):
 
 def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluster | None:
     """Return the lost cluster that owns the database; None if the database already belongs to this cluster. Raises
-    FailedPrecondition (the database does not belong to a cluster yet, and one is `required`), NewerSchema,
+    FailedPrecondition (the database does not belong to a cluster yet, and one is `required`), UnknownSchema,
     SQLAlchemyError, Unavailable."""
     schema.ensure(engine)
     found = read_projection(engine)
@@ -48,20 +47,17 @@ def find(engine: sa.Engine, own_id: str, *, required: bool = True) -> LostCluste
             "without this option"
         )
     cluster_id, position = found
-    if is_abandoned(cluster_id) and required:
-        raise FailedPrecondition(
-            "--restore-from-metadata: the database is outdated, because its cluster had the metadata on the masters "
-            "(`tiflow metadata move`); restore a backup of the cluster instead"
-        )
-    if cluster_id == own_id or is_abandoned(cluster_id):
+    if cluster_id == own_id:
         return None
     return LostCluster(cluster_id, position.revision, History(engine, cluster_id).unfinished())
 
 
 def foreign_jobs(engine: sa.Engine, own_id: str) -> int:
     """Count the unfinished jobs, if the database belongs to another cluster. Only reads. Raises SQLAlchemyError."""
-    found = read_projection(engine) if sa.inspect(engine).has_table(PROJECTION.name) else None
-    if found is None or found[0] == own_id or is_abandoned(found[0]):
+    if schema.current(engine) not in schema.known():
+        return 0
+    found = read_projection(engine)
+    if found is None or found[0] == own_id:
         return 0
     unfinished = sa.select(sa.func.count()).where(JOBS.c.state.not_in(TERMINAL))
     with engine.connect() as connection:
@@ -72,15 +68,15 @@ def adopt(engine: sa.Engine, lost: LostCluster, own_id: str, uids: Mapping[int, 
     """Assign the database to this cluster, at revision `lost.floor`. Return False if another cluster was faster.
 
     Args:
-        uids: The new uid of each restored job, by its old one. Checkpoints and events move to the new uid, fences are
-            reset. Jobs that are missing here are marked as failed.
+        uids: The new uid of each restored job, by its old one. Its rows move to the new uid. Jobs that are missing
+            here are marked as failed.
     """
     with engine.begin() as connection:
         # after this, masters of the lost cluster can no longer write
         swapped = connection.execute(
             PROJECTION.update()
             .where(PROJECTION.c.cluster_id == lost.cluster_id, PROJECTION.c.revision == lost.revision)
-            .values(cluster_id=own_id, revision=lost.floor)
+            .values(cluster_id=own_id, term=0, revision=lost.floor, archived=0)
         )
         if swapped.rowcount != 1:
             return False
@@ -88,9 +84,6 @@ def adopt(engine: sa.Engine, lost: LostCluster, own_id: str, uids: Mapping[int, 
             if row.uid not in uids:  # the job could not be restored: keep its rows for inspection
                 connection.execute(JOBS.update().where(JOBS.c.uid == row.uid).values(state=str(JobState.FAILED)))
         for old, new in uids.items():
-            connection.execute(JOBS.delete().where(JOBS.c.uid == old))
-            connection.execute(JOB_FENCES.delete().where(JOB_FENCES.c.uid == old))
-            connection.execute(JOB_ARCHIVES.delete().where(JOB_ARCHIVES.c.uid == old))
-            for table in (JOB_CHECKPOINTS, JOB_EVENTS):
+            for table in TABLES_OF_A_JOB:
                 connection.execute(table.update().where(table.c.uid == old).values(uid=new))
     return True

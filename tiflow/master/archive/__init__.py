@@ -1,1 +1,21 @@
-"""Archived jobs and checkpoints on the masters themselves, their backups, and moves to and from a database."""
+"""The history of jobs and their checkpoints: what a master keeps on its disk, beside the replicated state.
+
+A job passes through up to three places. It runs in the replicated state, in memory. A few minutes after its end, a
+command moves it to the *archive*, a SQLite file on every master. When it is old, or the archive is full, another
+command *expires* it. After that it exists only in the *mirror*, the optional metadata database.
+
+Every master runs two loops. `copy` writes the changes that commands cause into the master's own archive, and fetches
+missing changes from other masters (`peers`). `values` does the same for the files that hold large checkpoints.
+
+The leader has one `archive.Archive` per term. It reads, deletes and unarchives jobs for requests, and proposes the
+commands that archive and expire jobs. `checkpoints` serves the checkpoint requests through the log. With a metadata
+database, `mirror` reads expired jobs from there, and `mirror_source` tells the projector (`tiflow.meta`) what to write.
+A job expires only after the mirror has confirmed that it has the job. `rows` converts jobs to table rows for both
+the archive and the mirror.
+
+There are two ways to recover from the loss of all disks. `backup` writes and restores a file with the state, the
+archive and the checkpoints (`scheduled_backups` and `backup_download` deliver it). `takeover` rebuilds the unfinished
+jobs from the mirror.
+
+`tiflow.master.api.storage` builds these parts and runs their loops.
+"""

@@ -1,6 +1,6 @@
 """Files of backups. All functions block.
 
-A backup of the state alone is the file of `raft.backup`, which older releases can read. With an archive or large
+A backup of the state alone is the file of `raft.backup`. With an archive or large
 checkpoints, it is a ZIP file:
 
     state               that file
@@ -35,13 +35,12 @@ from tiflow.meta.value_files import ValueFiles, matches
 from tiflow.raft import backup
 from tiflow.raft.backup import Backup
 from tiflow.raft.storage.identity import DirectoryLock, Identity
-from tiflow.sched.apply.archive import ALL_JOBS
 from tiflow.sched.apply.machine import Machine, UnreadableEntry
 from tiflow.sched.state.archived_jobs import ArchivedJobs
 from tiflow.sched.state.checkpoint_table import CheckpointTable
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange
-from tiflow.sched.state.model import MASTERS, History, Storage
+from tiflow.sched.state.model import History
 from tiflow.sched.state.snapshot import decode_head
 
 PART: Final = b"TIFPART1"
@@ -107,7 +106,7 @@ def parts_of_member(directory: Path) -> Iterator[bytes]:
             yield from value_parts(name, ValueFiles(directory).read(name) or b"")
         page = Page(0, 0)
         with suppress(SQLAlchemyError):
-            for page in _pages(file, min(file.position(), machine.state.archived)):
+            for page in _pages(file, min(file.extent().position, machine.state.archived)):
                 yield from page_parts(page)
     for number in takewhile(changes.__contains__, count(page.to + 1)):
         yield from page_parts(Page(number - 1, number, ((number, record_of(changes[number])),)))
@@ -137,11 +136,6 @@ class Reader:
         with self._reading():
             machine = Machine()
             machine.restore(self.backup.state)
-        if self.backup.online and (state := machine.state).storage.place != MASTERS:
-            # the database belongs to the old cluster, and what an unfinished move has copied from it is outdated
-            state.storage, state.archived, state.checkpoints = Storage(), 0, CheckpointTable()
-            state.archived_jobs = ArchivedJobs()
-            state.schedules = {name: replace(one, archived_runs=()) for name, one in state.schedules.items()}
         return machine
 
     def lacks(self, others: "Sequence[Reader]" = ()) -> str:
@@ -208,13 +202,12 @@ def restore(
         backups = [reader.backup for reader in readers]
         chosen = backup.newest(backups, allow_loss=allow_loss)
         newest = max((one for one in readers if one.backup.state == chosen.state), key=lambda one: one.position)
-        state, head = newest.machine.state, decode_head(chosen.state)
+        state = newest.machine.state
         if (lacking := newest.lacks(readers)) and not allow_loss:
             raise FailedPrecondition(
                 f"{newest.path}: lacks {lacking}; add the backups of other masters, or use --allow-loss"
             )
-        drops_archive = chosen.online and head.storage.place != MASTERS
-        _begin_history(state, chosen.cluster_id, lacks_jobs=drops_archive or newest.position < state.archived)
+        _begin_history(state, chosen.cluster_id, lacks_jobs=newest.position < state.archived)
         chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
 
         def add_files() -> None:
@@ -261,12 +254,10 @@ def verify(path: Path, scratch: Path) -> tuple[Restored, int]:
         check(reader.position == restored.state.archived, "a part of the archive")
         expected: dict[int, int] = {}  # checksums of the bodies, by uid
         for record in (record for page in reader.pages() for _, record in page.changes):
-            if record.deleted and record.uid == ALL_JOBS:
-                expected.clear()
-            elif record.deleted:
+            if record.deleted:
                 expected.pop(record.uid, None)
             elif record.body:
-                expected[record.uid] = zlib.crc32(record.body, expected.get(record.uid, 0) if record.offset else 0)
+                expected[record.uid] = zlib.crc32(record.body)
         for record in (record for page in _pages(file, restored.state.archived) for _, record in page.changes):
             if record.body and record.job is not None:
                 same = expected.get(record.uid) == zlib.crc32(record.body) and _is_readable(record.body)

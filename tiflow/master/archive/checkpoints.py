@@ -1,24 +1,34 @@
-"""Checkpoint requests on the leader of masters that store the checkpoints themselves."""
+"""Checkpoint requests on the leader. The log orders all writes; see `sched.apply.checkpoints`."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
-from tiflow.errors import FailedPrecondition, NotFound, Unavailable
+from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from tiflow.master.archive.copy import ArchiveCopy
-from tiflow.master.archive.database_checkpoints import check_key, check_write, qualified
+from tiflow.master.archive.mirror import Mirror
+from tiflow.meta.queries import History
+from tiflow.sched.state.commit import State
 from tiflow.master.archive.values import Values
 from tiflow.master.replica.proposer import Proposer
-from tiflow.meta.checkpoints import PAGE_MAX, Holder
-from tiflow.sched.apply.checkpoints import COPIED, replaced
+from tiflow.sched.apply.checkpoints import COPIED, GROUP_SEPARATOR, has_inherited, replaced
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import WriteCheckpoints
-from tiflow.sched.state.model import MASTERS, Job, Saved
+from tiflow.sched.state.model import Job, Saved
 from tiflow.spec.views import Checkpoint
 
+VALUE_BYTES_MAX = 4 << 20
+QUEUE_BYTES_MAX = 64 << 20  #: maximum size of all values that wait to be written
+PAGE_MAX = 1_000
+ATTEMPT_MAX = 2**31 - 1  #: the largest that a database can store
+NAME = re.compile(r"[!-~]{0,255}")
+KEY = re.compile(r"[!-~]{1,255}")
 #: A value is in the log, and so in memory, within these limits: its own size, that of such values of
 #: its job, and of all jobs. Otherwise it is a file.
 INLINE_BYTES_MAX, JOB_INLINE_BYTES_MAX, ALL_INLINE_BYTES_MAX = 64 << 10, 16 << 20, 64 << 20
@@ -30,9 +40,17 @@ COMMAND_BYTES, COMMAND_PUTS = 1 << 20, 500
 GROUP_S = 0.004
 
 
+class Holder(Struct, frozen=True):
+    """The job master or worker that reads and writes checkpoints."""
+
+    uid: int  #: uid of the job
+    name: str  #: name of the worker; "": the job master
+    attempt: int  #: from 1; 0: read-only, does not fence other attempts
+
+
 class ReplicatedCheckpoints:
-    """Serves checkpoint requests during one term, like `CheckpointService`. `barrier` is that of Raft. Methods need
-    no time limit of their own: they end with the leadership."""
+    """Serves checkpoint requests during one term. `barrier` is Raft's read barrier. Methods need no time limit of
+    their own: they end with the leadership."""
 
     def __init__(
         self,
@@ -41,6 +59,7 @@ class ReplicatedCheckpoints:
         barrier: Callable[[], Awaitable[object]],
         copy: ArchiveCopy,
         values: Values,
+        mirror: Mirror | None,
         term: int,
     ) -> None:
         self._machine = machine
@@ -48,19 +67,20 @@ class ReplicatedCheckpoints:
         self._barrier = barrier
         self._copy = copy
         self._values = values
+        self._mirror = mirror
         self._term = term
         self._queued_bytes = 0
         self._inline_bytes = 0  #: in commands that are not applied yet
         self._busy_until_s: dict[int, float] = {}  #: by job uid: when its writes so far would end at the highest rate
 
-    async def put(self, holder: Holder, key: str, value: bytes | None, wait_s: float) -> None:
+    async def put(self, holder: Holder, key: str, value: bytes | None) -> None:
         """Write a checkpoint durably; `value` None deletes it. Raises FailedPrecondition if a later attempt has
         replaced this one."""
         size = check_write(holder, key, value, self._queued_bytes)
         holder = qualified(self._machine.state, holder)
         self._queued_bytes += size
         try:
-            await self.inherit(self._job(holder), wait_s)
+            await self.inherit(self._job(holder))
             await self._limit_rate(holder.uid, size)
             if size <= INLINE_BYTES_MAX and self._queued_bytes > size:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
@@ -69,40 +89,66 @@ class ReplicatedCheckpoints:
         finally:
             self._queued_bytes -= size
 
-    async def get(self, holder: Holder, key: str, wait_s: float) -> Checkpoint | None:
+    async def get(self, holder: Holder, key: str) -> Checkpoint | None:
         """Return a checkpoint, or None. Raises FailedPrecondition if a later attempt has replaced this one."""
         check_key(key)
-        await self._begin_read(holder, wait_s)
-        if (saved := (await self._saved(holder.uid, key)).get(key)) is None:
+        await self._begin_read(holder)
+        saved = (await self._saved(holder.uid, key)).get(key)
+        if mirror := await self._mirror_if_expired(holder.uid):
+            saved = next(iter(await mirror.read(partial(History.checkpoints, uid=holder.uid, key=key))), None)
+        if saved is None:
             return None
         value = await self._values.read(saved.file) if saved.file else saved.value
         return Checkpoint(key, value, saved.size, saved.attempt, saved.at_ms)
 
-    async def list(self, holder: Holder, prefix: str, after: str, limit: int, wait_s: float) -> Sequence[Checkpoint]:
+    async def list(self, holder: Holder, prefix: str, after: str, limit: int) -> Sequence[Checkpoint]:
         """Return checkpoints without their values, ordered by key."""
-        await self._begin_read(holder, wait_s)
+        await self._begin_read(holder)
         saved = await self._saved(holder.uid)
-        keys = sorted(key for key in saved if key > after and key.startswith(prefix))[: min(limit or 100, PAGE_MAX)]
+        limit = min(limit or 100, PAGE_MAX)
+        if mirror := await self._mirror_if_expired(holder.uid):
+            infos = await mirror.read(partial(History.checkpoint_infos, uid=holder.uid))
+            return [info for info in infos if info.key > after and info.key.startswith(prefix)][:limit]
+        keys = sorted(key for key in saved if key > after and key.startswith(prefix))[:limit]
         return [Checkpoint(key, b"", saved[key].size, saved[key].attempt, saved[key].at_ms) for key in keys]
 
-    async def inherit(self, job: Job, wait_s: float) -> None:
+    async def inherit(self, job: Job) -> None:
         """Copy the checkpoints of the job that this one continues, unless that was done before."""
-        if not job.from_uid or job.has_inherited or COPIED in self._machine.state.checkpoints.of(job.uid).fences:
+        if has_inherited(self._machine.state, job):
             return
         saved = tuple((await self._saved(job.from_uid)).values())
-        if not await self._exists(job.from_uid):
-            if COPIED in self._machine.state.checkpoints.of(job.uid).fences:  # by another request
+        if await self._is_on_masters(job.from_uid):
+            for part in in_parts(saved, lambda one: len(one.value), COMMAND_BYTES, COMMAND_PUTS):
+                await self.write(WriteCheckpoints(job.uid, COPIED, 0, tuple(part)))
+        elif not await self._inherit_from_mirror(job):
+            if has_inherited(self._machine.state, job):  # by another request
                 return
             raise FailedPrecondition("the job to continue from was deleted before its checkpoints were copied")
-        for part in in_parts(saved, lambda one: len(one.value), COMMAND_BYTES, COMMAND_PUTS):
-            await self.write(WriteCheckpoints(job.uid, COPIED, 0, tuple(part)))
         await self.write(WriteCheckpoints(job.uid, COPIED, 1))
 
-    async def _exists(self, uid: int) -> bool:
+    async def _inherit_from_mirror(self, job: Job) -> bool:
+        """Copy the checkpoints of an expired job. Return False if the mirror does not have that job."""
+        mirror = await self._mirror_if_expired(job.from_uid)
+        if mirror is None:
+            return False
+        after_key = ""
+        while page := await mirror.read(partial(History.checkpoint_page, uid=job.from_uid, after_key=after_key)):
+            await self.write(WriteCheckpoints(job.uid, COPIED, 0, tuple(page)))
+            after_key = page[-1].key
+        # this check comes last, because a deletion would end the pages early
+        return bool(await mirror.read(partial(History.ended_revisions, uids=[job.from_uid])))
+
+    async def _is_on_masters(self, uid: int) -> bool:
         state = self._machine.state
         if uid in state.job_ids or not state.archived:
             return uid in state.job_ids
         return uid in await self._copy.read(lambda file: file.history.archived_revisions([uid]))
+
+    async def _mirror_if_expired(self, uid: int) -> Mirror | None:
+        """Return the mirror if only it can have the job. A job may expire during a read, so ask after the read."""
+        if self._mirror is None or await self._is_on_masters(uid) or uid in self._machine.state.deleted:
+            return None
+        return self._mirror
 
     async def write(self, command: WriteCheckpoints) -> None:
         """Propose a command, with files in place of the values that do not fit into the log."""
@@ -141,12 +187,12 @@ class ReplicatedCheckpoints:
         if busy[oldest := next(iter(busy))] < now_s:
             del busy[oldest]
 
-    async def _begin_read(self, holder: Holder, wait_s: float) -> None:
+    async def _begin_read(self, holder: Holder) -> None:
         """Fence earlier attempts, and wait until the state is current. For attempt 0 the caller has waited."""
         holder = qualified(self._machine.state, holder)
         if not holder.attempt:
             return
-        await self.inherit(self._job(holder), wait_s)
+        await self.inherit(self._job(holder))
         if self._machine.state.checkpoints.of(holder.uid).fences.get(holder.name) == holder.attempt:
             await self._barrier()
         else:
@@ -169,6 +215,38 @@ class ReplicatedCheckpoints:
         if uid not in state.job_ids and state.archived:
             archived = await self._copy.read(lambda file: file.history.checkpoints(uid, key))
             saved = {one.key: one for one in archived} | saved
-        if self._machine.state.storage.place != MASTERS:
-            raise Unavailable("the checkpoints have been moved; try again")
         return saved
+
+
+def check_write(holder: Holder, key: str, value: bytes | None, queued_bytes: int) -> int:
+    """Return the size of the value. Raises InvalidArgument, ResourceExhausted."""
+    check_key(key)
+    if holder.attempt < 1:
+        raise InvalidArgument("attempt = 0: must be at least 1 to write checkpoints")
+    size = len(value or b"")
+    if size > VALUE_BYTES_MAX:
+        raise InvalidArgument(f"value: must have at most {VALUE_BYTES_MAX} bytes, got {size}")
+    if queued_bytes + size > QUEUE_BYTES_MAX:
+        raise ResourceExhausted(f"{QUEUE_BYTES_MAX >> 20} MiB of checkpoints are waiting to be written; try again")
+    return size
+
+
+def check_key(key: str) -> None:
+    if not KEY.fullmatch(key):
+        raise InvalidArgument(f"key {key[:40]!r}: must have 1 to 255 printable ASCII characters without spaces")
+
+
+def qualified(state: State, holder: Holder) -> Holder:
+    """Add the position of the worker's group to the holder's name. The name of a worker can be reused once it was
+    forgotten. Attempts then start over, so each group needs its own fences."""
+    if not NAME.fullmatch(holder.name):
+        raise InvalidArgument("holder: must have at most 255 printable ASCII characters without spaces")
+    if holder.attempt > ATTEMPT_MAX:
+        raise InvalidArgument(f"attempt = {holder.attempt}: must be at most {ATTEMPT_MAX}")
+    name, of_group, _ = holder.name.rpartition("/")
+    if not holder.attempt or not of_group or holder.uid not in state.framework:
+        return holder
+    group = state.groups.get((holder.uid, name))
+    if group is None:
+        raise Unavailable(f"worker {holder.name} of the job with uid {holder.uid} not found")
+    return Holder(holder.uid, f"{holder.name}{GROUP_SEPARATOR}{group.position}", holder.attempt)

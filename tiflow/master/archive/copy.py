@@ -13,7 +13,7 @@ from tiflow.daemon.threads import Threads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
 from tiflow.master.archive.rows import record_of
-from tiflow.meta.archive_file import ArchiveFile, Page, is_damage
+from tiflow.meta.archive_file import ArchiveFile, Extent, Page, is_damage
 from tiflow.meta.job_records import PAGE_JOBS
 from tiflow.meta.tables import reason
 from tiflow.raft.api import ExternalState
@@ -35,10 +35,10 @@ class ArchiveCopy(ExternalState):
     """Methods belong to the event loop's thread. `run` must be active."""
 
     def __init__(self, file: ArchiveFile, machine: Machine, peers: Peers) -> None:
-        self.position = 0  #: number of the last change on disk
         self.error = ""  #: why it does not advance
         self.note = ""  #: what was lost
         self._file = file
+        self._extent = Extent()
         self._machine = machine
         self._peers = peers
         self._queue: deque[tuple[int, ArchiveChange]] = deque()
@@ -48,6 +48,16 @@ class ArchiveCopy(ExternalState):
         self._work, self._advanced = asyncio.Event(), asyncio.Event()
         self._reading = Threads(2)
         machine.on_archived = self._add
+
+    @property
+    def position(self) -> int:
+        """The number of the last change on disk."""
+        return self._extent.position
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate size of the archived jobs."""
+        return self._extent.size_bytes
 
     @property
     def behind(self) -> int:
@@ -77,7 +87,7 @@ class ArchiveCopy(ExternalState):
         """Replace the file by the archive of another master, unless that has begun already."""
         if generation != self._generation:
             return
-        self._is_damaged, self._is_open, self.position = True, False, 0
+        self._is_damaged, self._is_open, self._extent = True, False, Extent()
         self._generation += 1
         self._work.set()
 
@@ -116,7 +126,7 @@ class ArchiveCopy(ExternalState):
             self._work.clear()
             generation = self._generation
             try:
-                position = await self._step()
+                extent = await self._step()
             except Exception as error:  # noqa: BLE001  the log keeps the changes, and scheduling continues
                 if (text := reason(error)) != self.error:
                     log.warning("archive_delayed", throttle="archive", file=str(self._file.path), reason=text)
@@ -126,10 +136,10 @@ class ArchiveCopy(ExternalState):
                 await asyncio.sleep(RETRY_S)
                 continue
             self.error = ""
-            if position is None:
+            if extent is None:
                 await self._work.wait()
             elif generation == self._generation:
-                self.position, self._is_open = position, True
+                self._extent, self._is_open = extent, True
                 advanced, self._advanced = self._advanced, asyncio.Event()
                 advanced.set()
 
@@ -145,27 +155,29 @@ class ArchiveCopy(ExternalState):
             self._queue.popleft()
         return self._queue[0][0] - 1 if self._queue else self.position + self.behind
 
-    async def _step(self) -> int | None:
-        """Do the next piece of work. Return the new position; None: there is no work."""
+    async def _step(self) -> Extent | None:
+        """Do the next piece of work. Return the new extent; None: there is no work."""
         if self._is_damaged:
             log.error("archive_set_aside", file=f"{self._file.path}.damaged", action="fetching it from other masters")
             await asyncio.to_thread(self._file.set_aside)
             self._is_damaged = False
         if not self._is_open:
-            return await asyncio.to_thread(self._file.position)
+            return await asyncio.to_thread(self._file.extent)
         if (end := self._gap_end()) > self.position:
+            generation, extent = self._generation, self._extent
             page = await self._fetch(end)
-            await asyncio.to_thread(self._file.write, page)
-            return page.to
+            if not extent.can_take(page):
+                self._discard(generation)
+                return None
+            return await asyncio.to_thread(self._file.write, page)
         numbered = enumerate(islice(self._queue, PAGE_JOBS), self.position + 1)
         changes = [change for _, change in takewhile(lambda pair: pair[0] == pair[1][0], numbered)]
         if not changes:
             return None
         after, to = self.position, changes[-1][0]
-        await asyncio.to_thread(
+        return await asyncio.to_thread(
             lambda: self._file.write(Page(after, to, tuple((n, record_of(one)) for n, one in changes)))
         )
-        return to
 
     async def _fetch(self, end: int) -> Page:
         position, problems = self.position, []
@@ -184,4 +196,4 @@ class ArchiveCopy(ExternalState):
         # without this, the log could never be compacted again
         self.note = f"up to {end - position} archived jobs are lost: no master has them; a backup may have them"
         log.error("archive_lost", file=str(self._file.path), reason=self.note)
-        return Page(position, end)
+        return Page(position, end, horizon=self._extent.horizon)

@@ -1,144 +1,192 @@
-"""The first leader of a new cluster takes over the jobs of a lost one, or refuses to run without them."""
+"""The first leader of a new cluster takes over the jobs of a lost one, or refuses to run without them.
+
+A takeover has three steps: log the unfinished jobs with their checkpoints, assign the database to this cluster, and
+log that the takeover is complete. No request is served and no task is placed before the last step. Each step can be
+repeated, so if a leader fails halfway, the next one starts from the beginning.
+"""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 import sqlalchemy as sa
 import structlog
 from msgspec import MsgspecError, msgpack
 
 from tiflow.config.master import MasterConfig
-from tiflow.errors import FailedPrecondition, Rejected, Unavailable
-from tiflow.master.archive.rows import metadata_url
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition, Rejected, TiflowError, Unavailable
+from tiflow.master.archive.checkpoints import ReplicatedCheckpoints
 from tiflow.master.replica.proposer import Proposer
+from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
-from tiflow.meta.schema import NewerSchema
-from tiflow.meta.tables import open_engine, reason
+from tiflow.meta.schema import UnknownSchema
+from tiflow.meta.tables import reason
 from tiflow.meta.takeover import LostCluster, adopt, find, foreign_jobs
-from tiflow.raft.node import RaftNode
+from tiflow.sched.apply.checkpoints import COPIED
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.state.commands import CancelJob, RestoreJob
+from tiflow.sched.apply.prune import has_had_jobs
+from tiflow.sched.state.commands import CancelJob, PruneJobs, RestoreJob, WriteCheckpoints
 from tiflow.sched.state.model import JobState
+from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import JobSpec
+from tiflow.spec.secrets import SECRET_FILE
 
 RETRY_S = 0.5
 CHECK_S_MAX = 2.0  #: a new cluster waits this long for its database before it accepts jobs
-JOBS_AT_ONCE = 100
+JOBS_AT_ONCE = 20
 
 T = TypeVar("T")
 log = structlog.get_logger()
 
 
-async def lead_unless_data_is_lost(
-    config: MasterConfig,
-    cluster_id: str,
-    machine: Machine,
-    lead: Callable[[], Coroutine[Any, Any, None]],
-    *,
-    restore: bool,
-) -> None:
-    """Run `lead`. Raises FailedPrecondition if this cluster is empty and its database has unfinished jobs of another
-    one. Scheduling must work without the database, so the check continues in the background if that is down."""
-    state, metadata = machine.state, config.metadata
-    if restore or metadata.on_lost_data == "restore" or not metadata.url or state.persisted or state.restored_from:
-        await lead()
-        return
-    tasks = [asyncio.create_task(_check_database(config, cluster_id, machine))]
-    try:
-        for task in (await asyncio.wait(tasks, timeout=0 if state.jobs else CHECK_S_MAX))[0]:
-            task.result()
-        tasks.append(asyncio.create_task(lead()))
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            if not task.cancelling():  # a second cancellation would interrupt its cleanup
-                task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+class Takeover:
+    """Belongs to the leader of one term. Methods raise FailedPrecondition if this cluster cannot use the database,
+    and other TiflowErrors if the leadership is lost."""
 
+    def __init__(
+        self,
+        config: MasterConfig,
+        engine: sa.Engine,
+        cluster_id: str,
+        machine: Machine,
+        proposer: Proposer,
+        checkpoints: ReplicatedCheckpoints,
+    ) -> None:
+        self._config = config
+        self._engine = engine
+        self._cluster_id = cluster_id
+        self._machine = machine
+        self._proposer = proposer
+        self._checkpoints = checkpoints
 
-async def _check_database(config: MasterConfig, cluster_id: str, machine: Machine) -> None:
-    engine = open_engine(config.metadata.url)
-    try:
-        jobs = await _retry_while_unavailable(lambda: foreign_jobs(engine, cluster_id), "metadata_check_delayed")
-    finally:
-        engine.dispose()
-    if jobs and (machine.state.jobs or machine.state.deleted):  # an exit would stop these jobs, too
-        log.error("jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database")
-    elif jobs:
+    async def run(self, scope: Scope, *, wanted: bool) -> None:
+        """Return when this cluster may accept jobs. It takes over the jobs of a lost cluster if that is `wanted`, if
+        `metadata.on-lost-data` asks for it, or if an earlier leader has begun to. Otherwise a new cluster checks that
+        no jobs are lost. Scheduling must work without the database, so that check continues in `scope` if the
+        database is down."""
+        state = self._machine.state
+        if state.restored_from:
+            if not state.persisted:
+                await self._take_over(required=True)
+        elif has_had_jobs(state):
+            if wanted:
+                log.warning("restore_ignored", reason="this cluster already has jobs")
+        elif wanted or self._config.metadata.on_lost_data == "restore":
+            await self._take_over(required=wanted)
+        else:
+            await asyncio.wait([scope.spawn(self._refuse_if_data_is_lost())], timeout=CHECK_S_MAX)
+
+    async def _refuse_if_data_is_lost(self) -> None:
+        count = partial(foreign_jobs, self._engine, self._cluster_id)
+        jobs = await _retry_while_unavailable(count, "metadata_check_delayed")
+        if not jobs:
+            return
+        if has_had_jobs(self._machine.state):  # an exit would stop these jobs, too
+            log.error("jobs_not_restored", jobs=jobs, reason="this cluster accepted jobs before it reached the database")
+            return
         raise FailedPrecondition(
-            f"data-dir = {config.data_dir}: has no jobs, but the metadata database has unfinished jobs of another "
+            f"data-dir = {self._config.data_dir}: has no jobs, but the metadata database has unfinished jobs of another "
             f"cluster ({jobs}); use the data directories of that cluster; or, if they are lost, start all masters "
             "with --restore-from-metadata; or give this cluster its own database ([metadata] url)"
         )
 
-
-async def take_over(
-    config: MasterConfig, raft: RaftNode, machine: Machine, proposer: Proposer, *, wanted: bool
-) -> None:
-    """Take over the jobs of a lost cluster, before any task is placed. If a leader fails halfway, the next one
-    continues. Unless `wanted` or `metadata.on-lost-data` asks for it, only a takeover that has begun is completed.
-    Raises FailedPrecondition (this cluster cannot take over the database), TiflowError (leadership was lost)."""
-    state = machine.state
-    required = wanted or bool(state.restored_from)
-    if state.persisted or not (required or (config.metadata.url and config.metadata.on_lost_data == "restore")):
-        return
-    if not state.restored_from and (state.jobs or state.deleted):
-        log.warning("restore_ignored", reason="this cluster already has jobs")
-        return
-    engine = open_engine(metadata_url(config))
-    try:
+    async def _take_over(self, *, required: bool) -> None:
         while True:
-            lost = await _retry_while_unavailable(lambda: find(engine, raft.cluster_id, required=required))
-            if lost is None or await _import(engine, lost, raft, machine, proposer):
-                return
+            lost = await _retry_while_unavailable(partial(find, self._engine, self._cluster_id, required=required))
+            if lost is None or await self._import(lost):
+                break
             await asyncio.sleep(RETRY_S)
-    finally:
-        engine.dispose()
+        state = self._machine.state
+        if state.restored_from:
+            await self._proposer.propose(PruneJobs(state.revision))  # sets `persisted`: the takeover is complete
 
-
-async def _import(engine: sa.Engine, lost: LostCluster, raft: RaftNode, machine: Machine, proposer: Proposer) -> bool:
-    """Import the jobs. Return False if the database has changed in the meantime."""
-    if machine.state.restored_from not in ("", lost.cluster_id):
-        raise FailedPrecondition(
-            f"the metadata database belongs to cluster {lost.cluster_id}, but this cluster was restoring jobs of "
-            f"cluster {machine.state.restored_from}: another cluster has taken over the database; stop one of the two"
-        )
-    await proposer.propose(RestoreJob(lost.cluster_id, lost.floor))
-    for first in range(0, len(lost.jobs), JOBS_AT_ONCE):
-        rows = lost.jobs[first : first + JOBS_AT_ONCE]
-        await asyncio.gather(*(_restore(row, lost, proposer) for row in rows))
-    jobs = machine.state.jobs
-    uids = {row.uid: jobs[row.id].uid for row in lost.jobs if row.id in jobs and jobs[row.id].token == row.token}
-    if not await _retry_while_unavailable(lambda: adopt(engine, lost, raft.cluster_id, uids)):
-        return False
-    log.warning("jobs_restored", lost_cluster_id=lost.cluster_id, revision=lost.floor, jobs=len(uids))
-    return True
-
-
-async def _restore(row: JobRow, lost: LostCluster, proposer: Proposer) -> None:
-    try:
-        spec = msgpack.decode(row.spec, type=JobSpec)
-    except MsgspecError as error:  # one unreadable job must not block the others
-        why = f"its spec cannot be read ({error})" if row.spec else "the database had rejected its spec"
-        log.error("restore_refused", job_id=row.id, uid=row.uid, reason=why)
-        return
-    try:
-        await proposer.propose(
-            RestoreJob(
-                lost.cluster_id,
-                lost.floor,
-                spec=spec,
-                token=row.token,
-                submitted_at_ms=row.submitted_at_ms,
-                # the steps of a durable job were lost with the cluster, and it must not repeat them unasked
-                paused=spec.durable or row.state in (JobState.PAUSING, JobState.PAUSED),
+    async def _import(self, lost: LostCluster) -> bool:
+        """Import the jobs. Return False if the database has changed in the meantime."""
+        state = self._machine.state
+        if state.restored_from not in ("", lost.cluster_id):
+            raise FailedPrecondition(
+                f"the metadata database belongs to cluster {lost.cluster_id}, but this cluster was restoring jobs of "
+                f"cluster {state.restored_from}: another cluster has taken over the database; stop one of the two"
             )
+        await self._proposer.propose(RestoreJob(lost.cluster_id, lost.floor))
+        uids: dict[int, int] = {}
+        for start in range(0, len(lost.jobs), JOBS_AT_ONCE):
+            rows = lost.jobs[start : start + JOBS_AT_ONCE]
+            async with Scope("takeover") as scope:
+                tasks = {row.uid: scope.spawn(self._restore(row, lost), expected=(TiflowError,)) for row in rows}
+                for old_uid, task in tasks.items():
+                    if new_uid := await task:
+                        uids[old_uid] = new_uid
+        if not await _retry_while_unavailable(partial(adopt, self._engine, lost, self._cluster_id, uids)):
+            return False
+        stopped = [row.id for row in lost.jobs if row.uid not in uids or state.jobs[row.id].restore_note]
+        log.warning(
+            "jobs_restored",
+            lost_cluster_id=lost.cluster_id,
+            revision=lost.floor,
+            jobs=len(uids),
+            cannot_continue=len(stopped),
         )
+        return True
+
+    async def _restore(self, row: JobRow, lost: LostCluster) -> int:
+        """Restore one job, and return its new uid; 0: it cannot be restored, which must not block the other jobs."""
+        try:
+            spec = msgpack.decode(row.spec, type=JobSpec)
+        except MsgspecError as error:
+            why = f"its spec cannot be read ({error})" if row.spec else "the database had rejected its spec"
+            log.error("job_cannot_continue", job_id=row.id, reason=why)
+            return 0
+        note = "" if row.state == JobState.CANCELING else why_it_cannot_continue(spec)
+        command = RestoreJob(
+            lost.cluster_id,
+            lost.floor,
+            spec=spec,
+            token=row.token,
+            submitted_at_ms=row.submitted_at_ms,
+            paused=bool(note) or row.state in (JobState.PAUSING, JobState.PAUSED),
+            reason=note,
+        )
+        try:
+            await self._proposer.propose(command)
+        except Rejected as error:
+            log.error("job_cannot_continue", job_id=row.id, reason=str(error))
+            return 0
+        if note:
+            log.error("job_cannot_continue", job_id=row.id, reason=note)
+        uid = self._machine.state.jobs[row.id].uid
+        history = History(self._engine, lost.cluster_id)
+        if not await self._copy_checkpoints(history, row.uid, uid) and row.from_uid:
+            await self._copy_checkpoints(history, row.from_uid, uid)  # it had not copied them yet
         if row.state == JobState.CANCELING:
-            await proposer.propose(CancelJob(row.id))
-    except Rejected as error:
-        log.error("restore_refused", job_id=row.id, uid=row.uid, reason=str(error))
+            await self._proposer.propose(CancelJob(row.id))
+        return uid
+
+    async def _copy_checkpoints(self, history: History, old_uid: int, uid: int) -> bool:
+        """Return whether the old job has checkpoints."""
+        after_key = ""
+        while page := await asyncio.to_thread(history.checkpoint_page, old_uid, after_key):
+            await self._checkpoints.write(WriteCheckpoints(uid, COPIED, 0, tuple(page)))
+            after_key = page[-1].key
+        return bool(after_key)
+
+
+def why_it_cannot_continue(spec: JobSpec) -> str:
+    """Return what a job needs besides its spec and its checkpoints, with the remedy; "": nothing."""
+    groups = list(all_groups(spec))
+    reasons = []
+    if spec.durable:
+        reasons.append("its steps are lost, so resuming it repeats all of them")
+    if spec.open:
+        reasons.append("its calls and their results are lost; cancel it, and run its program again")
+    if any(group.attachments for group in groups):
+        reasons.append("its uploaded code or data is lost unless an executor still has it; else submit it again")
+    secrets = {name for group in groups for name in group.secrets.values() if not name.startswith(SECRET_FILE)}
+    if secrets:
+        reasons.append(f"its secrets are lost; store {', '.join(sorted(secrets))} again before you resume it")
+    return "; ".join(reasons)
 
 
 async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_delayed") -> T:
@@ -147,7 +195,7 @@ async def _retry_while_unavailable(work: Callable[[], T], event: str = "restore_
     while True:
         try:
             return await asyncio.to_thread(work)
-        except (sa.exc.SQLAlchemyError, Unavailable, NewerSchema) as error:
+        except (sa.exc.SQLAlchemyError, Unavailable, UnknownSchema) as error:
             if (text := reason(error)) != logged:
                 logged = text
                 log.warning(event, reason=text)

@@ -1,5 +1,5 @@
 """The large values of checkpoints: on a majority of the masters before their commit, and on all of them soon after.
-See `sched.checkpoints` for when a file may be deleted."""
+See `sched.apply.checkpoints` for when a file may be deleted."""
 
 import asyncio
 import errno
@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 import structlog
 
 from tiflow.daemon.eventloop import Wakeup
+from tiflow.daemon.tasks import Scope
 from tiflow.daemon.threads import Threads
 from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.master.archive.peers import Peers
@@ -40,7 +41,7 @@ class Values:
         self._uncommitted: set[str] = set()  #: prefixes of the files whose commands may still be proposed
         self._kept: list[Collection[str]] = []
         self._unwritten: Counter[str] = Counter()  #: bytes by address
-        self._writes: set[asyncio.Task[TiflowError | None]] = set()
+        self._writes = Scope("checkpoint writes")  #: they continue after a majority has answered
         self._threads = Threads(3)
         self._wake = Wakeup()
 
@@ -84,15 +85,15 @@ class Values:
         return lowest if lowest > self._machine.state.files_from else ""
 
     async def _write_to_majority(self, name: str, value: bytes) -> None:
-        writes = [asyncio.create_task(self._write_to(one, name, value)) for one in (_OWN, *self._peers.addresses)]
-        for write in writes:  # they continue after the majority is reached
-            self._writes.add(write)
-            write.add_done_callback(self._writes.discard)
+        writes = [self._writes.spawn(self._write_to(one, name, value)) for one in (_OWN, *self._peers.addresses)]
         errors, written = [], 0
         for done in asyncio.as_completed(writes):
-            if (error := await done) is not None:
+            error = await done
+            if error is not None:
                 errors.append(error)
-            elif 2 * (written := written + 1) > len(writes):
+                continue
+            written += 1
+            if 2 * written > len(writes):
                 return
         kind = NoSpace if any(isinstance(error, NoSpace) for error in errors) else Unavailable
         raise kind(f"no majority of the masters can store the checkpoint: {'; '.join(map(str, errors))}")
@@ -131,6 +132,14 @@ class Values:
         if name in self._present:
             self._unreadable.add(name)
         return None
+
+    def read_blocking(self, name: str) -> bytes:
+        """Return a value from this master's disk, for callers in other threads. Raises OSError."""
+        value = self._files.read(name)
+        if value is None:
+            self._unreadable.add(name)
+            raise OSError(f"the leader does not have the file {name} of a checkpoint")
+        return value
 
     async def read(self, name: str) -> bytes:
         """Return a value from any master. Raises Unavailable, also if it has been replaced and deleted."""

@@ -34,6 +34,8 @@ from tiflow.sched.state.commands import (
     PutSchedule,
     RecordSteps,
     RegisterExecutor,
+    ReleaseFiles,
+    ExpireArchived,
     RestoreJob,
     RetryTasks,
     RevokeCertificates,
@@ -41,7 +43,6 @@ from tiflow.sched.state.commands import (
     SendSignal,
     SetHold,
     SetProject,
-    SetStorage,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -139,13 +140,14 @@ _ENDING = {
     DeleteSchedule,
     DeleteSecret,
     DrainExecutor,
+    ExpireArchived,
     ExpireExecutor,
     ExpireJob,
     PruneJobs,
+    ReleaseFiles,
     RevokeCertificates,
     RevokeToken,
     SetHold,  # to move the cluster to larger disks
-    SetStorage,  # it releases files
     StopWorkers,
     TaskEvents,  # their number is limited, because no more tasks are placed
 }

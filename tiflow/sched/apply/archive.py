@@ -1,7 +1,8 @@
 """The archive of the masters: the part of the state that is on their disks and not in their memory.
 
 `apply` never reads it. It numbers the changes to it, and each master writes them in this order. `State.archived` is
-the number of the last one.
+the number of the last one. The leader reads its own copy to decide which jobs expire, and logs that decision, so all
+masters remove the same jobs.
 """
 
 from msgspec.structs import replace
@@ -10,76 +11,69 @@ from tiflow.errors import FailedPrecondition
 from tiflow.sched.apply.jobs import check_deletions
 from tiflow.sched.apply.prune import archive_of
 from tiflow.sched.apply.schedules import set_archived_run
-from tiflow.sched.state.commands import DeleteArchived, ImportJobs, SetStorage
+from tiflow.sched.state.commands import DeleteArchived, ExpireArchived
+from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import ArchiveChange, Draft
-from tiflow.sched.state.model import MASTERS, JobEvents, Saved, Storage
-
-ALL_JOBS = 0  #: as the uid of a deletion
-
-
-def set_storage(draft: Draft, command: SetStorage) -> None:
-    state = draft.state
-    if state.storage.place != command.old_place:
-        if state.storage.place == command.place:
-            return
-        raise FailedPrecondition("the place of the metadata has changed in the meantime; try again")
-    if command.place != command.old_place:
-        draft.storage = Storage(command.place, command.url, state.revision)
-    draft.files_from = max(state.files_from, command.files_from)
-    if command.place != MASTERS:
-        draft.checkpoints += map(state.checkpoints.removal, state.checkpoints.jobs)
-        if state.archived:
-            draft.archived.append(ArchiveChange(ALL_JOBS, deleted=True))
-
-
-def import_jobs(draft: Draft, command: ImportJobs) -> None:
-    state = draft.state
-    if state.storage.place == MASTERS:
-        raise FailedPrecondition("the archive of the masters is in use")
-    for uid, record in command.records:
-        if uid not in state.deleted:
-            checkpoints = () if uid in state.job_ids else _take_checkpoints(draft, uid)
-            draft.archived.append(ArchiveChange(uid, checkpoints=checkpoints, imported=record))
+from tiflow.sched.state.model import JobEvents, Saved
 
 
 def delete_archived(draft: Draft, command: DeleteArchived) -> None:
+    if _is_archived(draft.state, command.job.uid):
+        check_deletions(draft.state, 1)
+        draft.deleted_archived = (command.job,)
+
+
+def expire_archived(draft: Draft, command: ExpireArchived) -> int:
+    """Return the number of jobs that have expired."""
     state = draft.state
-    jobs = {job.uid: job for job in command.jobs if job.uid not in state.job_ids and job.uid not in state.deleted}
-    if jobs:
-        check_deletions(state, len(jobs))
-        draft.deleted_archived = tuple(job for uid, job in jobs.items() if uid != ALL_JOBS)
-    for uid in command.uids:
-        if uid != ALL_JOBS and uid not in draft.state.job_ids:
-            draft.checkpoints.append(draft.state.checkpoints.removal(uid))
-            draft.archived.append(ArchiveChange(uid, deleted=True))
+    if command.expired_before != state.expired_total:
+        return 0
+    draft.expired = tuple(job for job in command.jobs if _is_archived(state, job.uid))
+    for job in draft.expired:
+        # a schedule still lists the run, so that it can later delete the run from the metadata database
+        set_archived_run(draft, job.uid, replace(job, expired=True))
+        _drop_checkpoints(draft, job.uid)
+        draft.archived.append(ArchiveChange(job.uid, deleted=True))
+    return len(draft.expired)
+
+
+def _is_archived(state: State, uid: int) -> bool:
+    """Whether a job that the leader has read from the archive is still there: it was neither unarchived nor deleted
+    in the meantime."""
+    return uid not in state.job_ids and uid not in state.deleted
 
 
 def add_archive_changes(draft: Draft) -> None:
     """Add what follows from the other changes of a command: pruned jobs and old events move to the archive, and
     deleted jobs leave nothing behind."""
     state = draft.state
-    if draft.deleted_jobs or draft.deleted_archived:
-        for uid in [job.uid for job in draft.deleted_jobs] + [job.uid for job in draft.deleted_archived]:
-            set_archived_run(draft, uid, None)
-            if uid in state.checkpoints.jobs:
-                draft.checkpoints.append(state.checkpoints.removal(uid))
-            if state.storage.place != MASTERS and state.archived and draft.deleted_archived:  # a move may have it
-                draft.archived.append(ArchiveChange(uid, deleted=True))
-    if state.storage.place != MASTERS:
-        return
     for archived in draft.deleted_archived:
+        set_archived_run(draft, archived.uid, None)
+        _drop_checkpoints(draft, archived.uid)
         draft.archived.append(ArchiveChange(archived.uid, deleted=True))
     for uid, events in draft.events.items():
         if len(events.events) > state.limits.events_max * 3 // 4:
             draft.events[uid] = _archive_old_events(draft, events)
     for job in draft.deleted_jobs:
+        set_archived_run(draft, job.uid, None)
+        _drop_checkpoints(draft, job.uid)
         known = draft.events.get(job.uid) or state.events.get(job.uid)
-        was_imported = job.uid < state.storage.revision
-        if was_imported or job.unarchived or (known is not None and known.archived):
+        if job.unarchived or (known is not None and known.archived):
             draft.archived.append(ArchiveChange(job.uid, deleted=True))
     for job in draft.pruned:
-        checkpoints = _take_checkpoints(draft, job.uid)
-        draft.archived.append(ArchiveChange(job.uid, archive_of(state, job), state.events.get(job.uid), checkpoints))
+        change = ArchiveChange(
+            job.uid,
+            job=archive_of(state, job),
+            events=state.events.get(job.uid),
+            checkpoints=_take_checkpoints(draft, job.uid),
+            checkpoint_bytes=state.checkpoints.of(job.uid).bytes,
+        )
+        draft.archived.append(change)
+
+
+def _drop_checkpoints(draft: Draft, uid: int) -> None:
+    if uid in draft.state.checkpoints.jobs:
+        draft.checkpoints.append(draft.state.checkpoints.removal(uid))
 
 
 def _archive_old_events(draft: Draft, record: JobEvents) -> JobEvents:

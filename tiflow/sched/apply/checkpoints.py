@@ -9,32 +9,24 @@ from typing import Final
 
 from tiflow.errors import FailedPrecondition, NotFound, ResourceExhausted
 from tiflow.sched.state.checkpoint_table import CheckpointChange
-from tiflow.sched.state.commands import WriteCheckpoints
+from tiflow.sched.state.commands import ReleaseFiles, WriteCheckpoints
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import MASTERS, Saved
+from tiflow.sched.state.model import Job, Saved
 
 GROUP_SEPARATOR: Final = "#"  #: separates the name of a worker from the position of its group in the job
-#: Holders that the leader uses; real names have no spaces. COPIED writes the checkpoints of the job that this one
-#: continues: with attempt 0, and with 1 in the last command, after which its commands are ignored. IMPORTED writes
-#: those of a database that is still in use.
+#: The holder as which the leader writes the checkpoints of the job that this one continues; real names have no
+#: spaces. It uses attempt 0, and attempt 1 in the last command, after which its commands are ignored.
 COPIED: Final = "checkpoints copied"
-IMPORTED: Final = "checkpoints imported"
 
 
 def write_checkpoints(draft: Draft, command: WriteCheckpoints) -> None:
     state, uid = draft.state, command.uid
-    if (state.storage.place == MASTERS) == (command.holder == IMPORTED):
-        raise FailedPrecondition("the checkpoints of this cluster have been moved")
     values: dict[str, Saved | None] = dict.fromkeys(command.deletions) | {one.key: one for one in command.puts}
     fences: dict[str, int | None]
-    if command.holder == IMPORTED:
-        if uid in state.deleted:
-            return
-        fences = dict(command.fences)
-    elif uid not in state.job_ids:
+    if uid not in state.job_ids:
         raise NotFound(f"job with uid {uid} not found: it was deleted")
-    elif command.holder == COPIED:
+    if command.holder == COPIED:
         if COPIED in state.checkpoints.of(uid).fences:
             return
         fences = {COPIED: 0} if command.attempt else {}
@@ -45,6 +37,15 @@ def write_checkpoints(draft: Draft, command: WriteCheckpoints) -> None:
     _check_limits(state, uid, values)
     draft.checkpoints.append(CheckpointChange(uid, values, fences))
     draft.files_from = max(state.files_from, command.files_from)
+
+
+def release_files(draft: Draft, command: ReleaseFiles) -> None:
+    draft.files_from = max(draft.state.files_from, command.files_from)
+
+
+def has_inherited(state: State, job: Job) -> bool:
+    """Whether the job has the checkpoints of the job that it continues, or continues none."""
+    return not job.from_uid or COPIED in state.checkpoints.of(job.uid).fences
 
 
 def is_garbage(state: State, file: str) -> bool:

@@ -1,4 +1,4 @@
-"""The history of a job: the events that may not be in the metadata database yet."""
+"""The history of a job: the events that its commands cause."""
 
 from collections.abc import Iterator
 

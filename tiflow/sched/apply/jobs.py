@@ -340,7 +340,7 @@ def _add_canceled_steps(draft: Draft, group: Group, why: str) -> None:
 def _set_paused(draft: Draft, job: Job, *, paused: bool) -> None:
     if job.paused is paused:
         return
-    draft.jobs[job.id] = replace(job, paused=paused)
+    draft.jobs[job.id] = replace(job, paused=paused, restore_note="")
     for group in draft.state.groups_of(job):
         draft.groups[job.uid, group.name] = group  # `commit` then updates the queues, which depend on `paused`
 

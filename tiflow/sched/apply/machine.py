@@ -26,8 +26,8 @@ from tiflow.sched.apply.access import (
     revoke_token,
     use_token,
 )
-from tiflow.sched.apply.archive import add_archive_changes, delete_archived, import_jobs, set_storage
-from tiflow.sched.apply.checkpoints import write_checkpoints
+from tiflow.sched.apply.archive import add_archive_changes, delete_archived, expire_archived
+from tiflow.sched.apply.checkpoints import release_files, write_checkpoints
 from tiflow.sched.apply.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.apply.hold import set_hold
 from tiflow.sched.apply.job_events import add_events, note_build
@@ -79,7 +79,7 @@ from tiflow.sched.state.commands import (
     ExpireExecutor,
     ExpireJob,
     FireSchedule,
-    ImportJobs,
+    ExpireArchived,
     MarkState,
     NoteBuild,
     OpenJoining,
@@ -104,7 +104,7 @@ from tiflow.sched.state.commands import (
     SetHold,
     SetLimits,
     SetProject,
-    SetStorage,
+    ReleaseFiles,
     StartWorkers,
     StopWorkers,
     SubmitJob,
@@ -298,9 +298,9 @@ HANDLERS: dict[type, Handler] = {
     CancelTasks: cancel_tasks,
     PruneJobs: prune_jobs,
     RestoreJob: restore_job,
-    SetStorage: set_storage,
+    ReleaseFiles: release_files,
     WriteCheckpoints: write_checkpoints,
-    ImportJobs: import_jobs,
+    ExpireArchived: expire_archived,
     DeleteArchived: delete_archived,
     UnarchiveJob: unarchive_job,
     StartWorkers: start_workers,

@@ -1,7 +1,7 @@
-"""Removes ended jobs from the replicated state when the metadata database has them, and restores jobs of a lost
-cluster from the database."""
+"""Moves ended jobs from the replicated state to the archive, and restores the jobs of a lost cluster."""
 
 from collections.abc import Collection
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -14,13 +14,10 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
 from tiflow.sched.state.model import (
     JOB_TERMINAL,
-    MASTERS,
-    WHOLE_ARCHIVE_FORMAT,
     ArchivedJob,
     History,
     Job,
     ResultRow,
-    Storage,
     job_state,
 )
 from tiflow.sched.state.result_table import ResultTable, RowKey
@@ -31,50 +28,64 @@ JOBS_KEPT_MAX = 50_000  #: jobs in the state; if there are more, ended jobs are 
 ENDED_KEPT_MAX = 10_000  #: the same for ended jobs alone
 #: Jobs per command, which takes about 3 ms. So many result rows, checkpoints or groups take as long as a job.
 PRUNE_MAX, ROWS_PER_JOB, CHECKPOINTS_PER_JOB, GROUPS_PER_JOB = 25, 2_000, 50, 10
-#: Limits of an archived job before WHOLE_ARCHIVE_FORMAT: result rows; their results and errors; specs of added
-#: groups, beyond which they are kept without arguments
-ARCHIVE_ROWS_MAX, ARCHIVE_BYTES_MAX, ARCHIVE_SPECS_BYTES_MAX = 20_000, 4 << 20, 4 << 20
+#: The notes of the newest deletions always stay. So the metadata database still learns of these deletions if it was
+#: reverted to a backup, or if a master without `[metadata] url` was the leader for a while.
+DELETIONS_KEPT = 1_000
 
 
 def prunable(
-    state: State, persisted: int, wall_ms: Millis, retention_ms: Millis, without: Collection[int] = ()
+    state: State, persisted: int, wall_ms: Millis, retention_ms: Millis, pinned: Collection[int] = ()
 ) -> PruneJobs | None:
-    """Return the command that removes what the database has at revision `persisted`; None: nothing can be removed.
-    `without`: uids of jobs that are not completely in the database."""
+    """Return the command that archives the jobs that are due; None: there is nothing to do.
+
+    Args:
+        persisted: The revision of the metadata database, or of the state if there is no database.
+        pinned: The uids of jobs that must stay in the state.
+    """
     jobs: list[tuple[int, int]] = []
     work = 0
-    excess = len(state.jobs) - JOBS_KEPT_MAX
-    if state.format >= WHOLE_ARCHIVE_FORMAT:
-        is_large = state.spec_bytes > state.limits.specs_bytes_max // 8
-        excess = max(excess, len(state.finished) - (0 if is_large else ENDED_KEPT_MAX))
+    ended_kept = ENDED_KEPT_MAX
+    if state.spec_bytes > state.limits.specs_bytes_max // 8:
+        ended_kept = 0
+    excess = max(len(state.jobs) - JOBS_KEPT_MAX, len(state.finished) - ended_kept)
     for uid in state.finished:
         job = state.jobs[state.job_ids[uid]]
         kept = wall_ms - job.ended_at_ms < retention_ms and len(jobs) >= excess
         if kept and job.ended_at_ms > wall_ms:  # by a clock that was ahead; it must not hold up later jobs
             continue
-        if kept or job.mod_revision > persisted or work >= PRUNE_MAX:
+        if kept or work >= PRUNE_MAX:
             break
-        if uid not in without:
+        if uid not in pinned:
             jobs.append((uid, job.mod_revision))
             work += 1 + job.result_rows // ROWS_PER_JOB + len(state.group_names.get(uid, ())) // GROUPS_PER_JOB
             work += len(state.steps.of(uid).steps) // ROWS_PER_JOB
             work += len(state.checkpoints.of(uid).values) // CHECKPOINTS_PER_JOB
-    events = None if state.storage.place == MASTERS else next(iter(state.events.values()), None)
-    gone = next(iter(state.deleted.values()), None)
-    idle = (events is None or events.events[-1].revision > persisted) and (
-        gone is None or gone.mod_revision > persisted
-    )
-    return PruneJobs(persisted, tuple(jobs)) if jobs or state.unarchiving or not idle else None
+    droppable = _droppable_deletions(state, persisted)
+    if jobs or droppable or state.unarchiving:
+        return PruneJobs(droppable, tuple(jobs))
+    return None
+
+
+def _droppable_deletions(state: State, persisted: int) -> int:
+    """Return the revision up to which the notes of deletions can be dropped; 0: all notes must stay."""
+    kept = min(DELETIONS_KEPT, state.limits.deleted_max // 2)
+    if len(state.deleted) <= kept:
+        return 0
+    oldest = next(iter(state.deleted.values()))
+    if oldest.mod_revision > persisted:
+        return 0
+    newest_to_drop = next(islice(reversed(state.deleted.values()), kept, None))
+    return min(persisted, newest_to_drop.mod_revision)
 
 
 def prune_jobs(draft: Draft, command: PruneJobs) -> int:
-    """Remove jobs that are in the metadata database. Return their number."""
+    """Return the number of jobs that have moved to the archive."""
     state = draft.state
     draft.persisted = min(command.persisted, state.revision)
     draft.unarchiving = ()
     for uid, mod_revision in dict(command.jobs).items():
         job = state.job_of(uid)
-        if job is None or job.mod_revision != mod_revision or mod_revision > draft.persisted:
+        if job is None or job.mod_revision != mod_revision:
             continue
         status = job_state(job, state.groups_of(job))
         if status in JOB_TERMINAL:
@@ -83,12 +94,16 @@ def prune_jobs(draft: Draft, command: PruneJobs) -> int:
     return len(draft.pruned)
 
 
+def has_had_jobs(state: State) -> bool:
+    return bool(state.jobs or state.pruned_total or state.deleted or state.persisted)
+
+
 def restore_job(draft: Draft, command: RestoreJob) -> None:
     state = draft.state
     if command.spec is None:
         if state.restored_from == command.cluster_id:
             return
-        if state.restored_from or state.jobs or state.persisted or state.deleted:
+        if state.restored_from or has_had_jobs(state):
             raise FailedPrecondition(
                 "this cluster has jobs; only an empty cluster can take over the jobs of another one"
             )
@@ -111,6 +126,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         submitted_at_ms=command.submitted_at_ms,
         mod_revision=uid,
         paused=command.paused,
+        restore_note=command.reason,
         spec_bytes=command.spec_bytes,
     )
     add_job(draft, with_deadlines(job, state.now_ms))
@@ -136,50 +152,8 @@ def group_size(spec: GroupSpec) -> int:
     return size
 
 
-def _without_arguments(spec: GroupSpec) -> GroupSpec:
-    match work := spec.work:
-        case Command():
-            work = Command(())
-        case Python():
-            work = replace(work, pickled=b"", main=b"")
-        case Call():
-            work = replace(work, functions=(), main=b"", initializer=b"")
-        case Framework():
-            work = replace(work, config=b"")
-    return replace(spec, work=work, items=())
-
-
 def archive_of(state: State, job: Job) -> State:
     """Return a state that contains only this job, for the archive. O(groups, chunks and blocks of rows)."""
     archive = state.copy_of(job)
-    if state.format < WHOLE_ARCHIVE_FORMAT:
-        _shorten(archive, job)
-    elif state.storage.place == MASTERS:
-        archive.storage = Storage(MASTERS)
-        archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.of(job.uid).fences)))
+    archive.checkpoints.write(CheckpointChange(job.uid, fences=dict(state.checkpoints.of(job.uid).fences)))
     return archive
-
-
-def is_whole(archive: State) -> bool:
-    """Whether an archive certainly has all of its job."""
-    (job,) = archive.jobs.values()
-    has_rows = not job.result_rows or (job.uid, job.result_rows - 1) in archive.results
-    return archive.format >= WHOLE_ARCHIVE_FORMAT or (has_rows and job.added_bytes <= ARCHIVE_SPECS_BYTES_MAX)
-
-
-def _shorten(archive: State, job: Job) -> None:
-    """Apply the limits of older releases, which store an archive in a single row."""
-    room = ARCHIVE_SPECS_BYTES_MAX
-    for key, group in archive.groups.items():
-        if group.spec is not None and (room := room - group_size(group.spec)) < 0:
-            archive.groups[key] = replace(group, spec=_without_arguments(group.spec))
-    kept: dict[RowKey, ResultRow] = {}
-    size = stop = 0
-    for number, row in archive.results.between(job.uid, 0, job.result_rows):
-        size += len(row.results) + len(row.error.encode())
-        if size > ARCHIVE_BYTES_MAX or len(kept) == ARCHIVE_ROWS_MAX:
-            stop = job.result_rows
-            break
-        kept[job.uid, number], stop = row, number + 1  # no reader waits for the rows of dropped groups after the last
-    archive.jobs[job.id], archive.results = replace(job, result_rows=stop), ResultTable()
-    archive.results.write(kept)

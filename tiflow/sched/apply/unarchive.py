@@ -16,28 +16,16 @@ from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import MASTERS, WHOLE_ARCHIVE_FORMAT, Ended, Saved
+from tiflow.sched.state.model import Ended, Saved
 from tiflow.sched.state.result_table import numbered
 
 PART_BYTES, PART_RECORDS = 512 << 10, 500
 
 
-def unarchive_commands(
-    archive: State, checkpoints: Sequence[Saved], *, has_checkpoints: bool = False
-) -> list[UnarchiveJob]:
-    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints.
-    `has_checkpoints`: whether it has any, wherever they are stored."""
+def unarchive_commands(archive: State, checkpoints: Sequence[Saved]) -> list[UnarchiveJob]:
+    """Return the commands for the job of an archive (`prune.archive_of`) and its archived checkpoints."""
     (job,) = archive.jobs.values()
-    # only an archive that the masters have made has the fences; a database copies all checkpoints or none
-    is_copied = (
-        COPIED in archive.checkpoints.of(job.uid).fences if archive.storage.place == MASTERS else has_checkpoints
-    )
-    last = UnarchiveJob(
-        job.uid,
-        story=archive.stories.get(job.uid),
-        job=replace(job, has_inherited=job.has_inherited or bool(job.from_uid and is_copied)),
-        is_counted=archive.format >= WHOLE_ARCHIVE_FORMAT,
-    )
+    last = UnarchiveJob(job.uid, story=archive.stories.get(job.uid), job=job)
     return [replace(one, part=part) for part, one in enumerate([*_parts(job.uid, archive, checkpoints), last])]
 
 
@@ -85,6 +73,5 @@ def unarchive_job(draft: Draft, command: UnarchiveJob) -> None:
         draft.signals.update(((uid, signal.token), signal) for signal in part.signals)
         for name, chunk, sets in part.ended:
             draft.ended[uid, name, chunk] = Ended(*(int.from_bytes(bits, "little") for bits in sets))
-        if state.storage.place == MASTERS:  # a database has kept them
-            values: dict[str, Saved | None] = {saved.key: saved for saved in part.checkpoints}
-            draft.checkpoints.append(CheckpointChange(uid, values, dict(part.fences)))
+        values: dict[str, Saved | None] = {saved.key: saved for saved in part.checkpoints}
+        draft.checkpoints.append(CheckpointChange(uid, values, dict(part.fences)))

@@ -6,7 +6,7 @@ from tiflow.spec.rules import is_generated_id
 
 
 class ArchivedJobs(Struct):
-    """Only `State.commit` writes to it. Jobs that were archived before format 4 are missing."""
+    """Only `State.commit` writes to it."""
 
     counts: dict[str, int] = {}  #: by state
     uids: dict[str, int] = {}  #: by id, oldest first: the newest jobs whose id a user has chosen

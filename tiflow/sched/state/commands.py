@@ -386,26 +386,22 @@ class CancelTasks(Record, frozen=True, tag=24):
 
 
 class PruneJobs(Record, frozen=True, tag=25):
-    """Remove what the metadata database has from the state: events and notes of deletions up to revision `persisted`,
-    and these jobs, which are from now on kept in the database only. Idempotent: a job that was written after the
-    given revision, or that has not ended, stays."""
+    """Move ended jobs from the state to the archive, and drop the notes of deletions up to revision `persisted`.
+    Idempotent: a job stays if it has another `mod_revision` or has not ended."""
 
     persisted: int
     jobs: tuple[tuple[int, int], ...] = ()  #: (uid, mod_revision)
 
 
-class SetStorage(Record, frozen=True, tag=36):
-    """Set where archived jobs and checkpoints are stored. With a database, the masters drop their own. Idempotent."""
+class ReleaseFiles(Record, frozen=True, tag=36):
+    """Let the masters delete the files of checkpoint writes that have failed. Idempotent."""
 
-    place: str
-    url: str = ""
-    files_from: str = ""  #: see WriteCheckpoints
-    old_place: str = ""  #: as the leader has read it; the command does nothing if that has changed
+    files_from: str  #: see WriteCheckpoints
 
 
 class WriteCheckpoints(Record, frozen=True, tag=37):
     """Raise the fence of a holder to `attempt`, and write checkpoints. Rejected if the fence is higher. Idempotent
-    until the next write of the same key. See `sched.checkpoints` for two special holders."""
+    until the next write of the same key. See `sched.apply.checkpoints` for a special holder."""
 
     uid: int
     holder: str
@@ -413,20 +409,21 @@ class WriteCheckpoints(Record, frozen=True, tag=37):
     puts: tuple[Saved, ...] = ()
     deletions: tuple[str, ...] = ()  #: keys
     files_from: str = ""  #: later commands introduce no file with a lower name; "": unchanged
-    fences: dict[str, int] = {}  #: of other holders, when they are imported
 
 
-class ImportJobs(Record, frozen=True, tag=38):
-    """Add rows from a database to the archive of the masters, before that is used. Idempotent by their keys."""
+class ExpireArchived(Record, frozen=True, tag=38):
+    """Remove archived jobs from the masters, because of their age or of the size of the archive. Unlike a deletion,
+    this leaves the jobs in the metadata database. Idempotent: ignored unless `State.expired_total` is
+    `expired_before`."""
 
-    records: tuple[tuple[int, bytes], ...]  #: uid, and msgpack of `meta.job_records.JobRecord`
+    expired_before: int
+    jobs: tuple[ArchivedJob, ...]
 
 
 class DeleteArchived(Record, frozen=True, tag=39):
-    """Delete jobs from the archive. Idempotent, because uids are not reused."""
+    """Delete a job that is archived or has expired. Idempotent, because uids are not reused."""
 
-    uids: tuple[int, ...]  #: before format 4, and only in the archive of the masters
-    jobs: tuple[ArchivedJob, ...] = ()
+    job: ArchivedJob
 
 
 class UnarchiveJob(Record, frozen=True, tag=46):
@@ -445,7 +442,6 @@ class UnarchiveJob(Record, frozen=True, tag=46):
     fences: dict[str, int] = {}
     story: Story | None = None
     job: Job | None = None
-    is_counted: bool = False  #: whether `State.archived_jobs` includes it
     steps: tuple[Step, ...] = ()
     signals: tuple[Signal, ...] = ()
 
@@ -461,6 +457,7 @@ class RestoreJob(Record, frozen=True, tag=26):
     submitted_at_ms: Millis = 0
     paused: bool = False
     spec_bytes: int = 0
+    reason: str = ""  #: why the job cannot simply continue; see `Job.restore_note`
 
 
 class StartWorkers(Record, frozen=True, tag=27):
@@ -653,9 +650,9 @@ AnyCommand: TypeAlias = (
     | CancelTasks
     | PruneJobs
     | RestoreJob
-    | SetStorage
+    | ReleaseFiles
     | WriteCheckpoints
-    | ImportJobs
+    | ExpireArchived
     | DeleteArchived
     | UnarchiveJob
     | StartWorkers

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from tiflow.sched.state.attempt_log import add_steps, without_steps
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
-    MASTERS,
     Deleted,
     Executor,
     Failures,
@@ -110,13 +109,17 @@ class State(Tables):
             self._remove_job(job)
             self._note_deletion(job.id, job.uid)
         for archived in draft.deleted_archived:
-            self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+            if not archived.expired:
+                self.archived_jobs.remove(archived.id, archived.uid, archived.state)
             self._note_deletion(archived.id, archived.uid)
-        self.storage, self.files_from = draft.storage, draft.files_from
+        for archived in draft.expired:
+            self.archived_jobs.remove(archived.id, archived.uid, archived.state)
+            self.expired_total += 1
+        self.files_from = draft.files_from
         self.archived += len(draft.archived)
         for change in draft.checkpoints:
             self.checkpoints.write(change)
-        if draft.persisted or draft.restored_from:
+        if draft.persisted or draft.pruned or draft.restored_from:
             self._write_persisted(draft)
         self._drop_passed_times()
 
@@ -132,8 +135,7 @@ class State(Tables):
                 self.results.add_packed(packed)
             if part.story is not None:
                 self._write_story(part.story)
-            if part.is_counted:
-                self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
+        self.archived_jobs.remove(job.id, job.uid, job_state(job, draft.groups.values()))
 
     def _write_job(self, job: Job) -> None:
         old = self.jobs.pop(job.id, None)  # moves it to the end
@@ -455,8 +457,6 @@ class State(Tables):
             self.archived_jobs.add(job.id, job.uid, self.summary.states[job.uid], self.limits.archived_ids_max)
             self._remove_job(job)
             self.pruned_total += 1
-        if self.storage.place != MASTERS:  # there, events leave with their job
-            _trim(self.events, lambda record: record.events[-1].revision <= self.persisted)
         _trim(self.deleted, lambda gone: gone.mod_revision <= self.persisted)
 
     def rebuild_indexes(self) -> None:

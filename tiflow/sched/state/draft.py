@@ -51,8 +51,8 @@ class ArchiveChange(Struct, frozen=True):
     uid: int
     job: State | None = None  #: see `prune.archive_of`
     events: JobEvents | None = None
-    checkpoints: tuple[Saved, ...] = ()
-    imported: bytes = b""  #: see `ImportJobs`
+    checkpoints: tuple[Saved, ...] = ()  #: without those in files, which the state keeps
+    checkpoint_bytes: int = 0  #: size of all checkpoints of the job, including those in files
     deleted: bool = False
 
 
@@ -72,6 +72,7 @@ class Draft:
         "ended",
         "events",
         "executors",
+        "expired",
         "failures",
         "files_from",
         "format",
@@ -98,7 +99,6 @@ class Draft:
         "signals",
         "state",
         "steps",
-        "storage",
         "submission",
         "touched",
         "unarchived",
@@ -138,8 +138,9 @@ class Draft:
         self.signals: dict[tuple[int, str], Signal] = {}  #: by job uid and token
         self.orders: dict[int, int] = {}  #: by job uid: the last result of `next_order`
         self.needs: dict[tuple[int, int], set[int]] = {}  #: the reverse of `Step.needed`, for `job_steps`
-        self.pruned: list[Job] = []  #: jobs that are only in the database from now on
-        self.storage, self.files_from = state.storage, state.files_from
+        self.pruned: list[Job] = []  #: jobs that move to the archive
+        self.expired: tuple[ArchivedJob, ...] = ()  #: jobs that leave the archive without being deleted
+        self.files_from = state.files_from
         self.archived: list[ArchiveChange] = []
         self.checkpoints: list[CheckpointChange] = []
         self.persisted = 0  #: new value of `State.persisted`; 0: unchanged

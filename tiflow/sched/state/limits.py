@@ -74,7 +74,7 @@ class ClusterLimits(Record, frozen=True):
     open_join_ms: int = 3_600_000  #: how long a new cluster can be joined without a token
     open_join_executors_max: int = 256
 
-    events_max: int = 64  #: events per job that the database may not have yet; the oldest are dropped and counted
+    events_max: int = 64  #: events per job in the state; the oldest move to the archive
     event_chars_max: int = 1_000
     event_by_chars_max: int = 255
     story_chars_max: int = 256 << 10  #: approximate size of the older steps of a job (`story.size`)

@@ -33,8 +33,6 @@ QUOTA_MAX = 1_000_000_000
 SCHEDULE_NAME_CHARS_MAX = 100  #: shorter than an id, because the ids of its runs are longer
 SCHEDULE_SPEC_BYTES_MAX = 256 << 10
 SCHEDULE_KEEP_MAX = 100  #: number of ended runs that a schedule keeps
-#: from this format on, an archived job is complete, keeps its id, and can return to the state
-WHOLE_ARCHIVE_FORMAT = 1
 ItemsRead: TypeAlias = dict[str, tuple[int, tuple[bytes, ...]]]  #: by group: number of tasks, `GroupSpec.items`
 
 
@@ -151,8 +149,8 @@ class Job(Record, frozen=True):
     #: repeat: they fence messages, checkpoints and writes to other systems
     removed_attempt: int = 0
     unarchived: bool = False  #: whether the archive has an older version
-    #: whether it had the checkpoints of `from_uid` when it was archived, for archives that lack the fence
-    has_inherited: bool = False
+    expired: bool = False  #: whether this is the copy from the metadata database, which has no results and no steps
+    restore_note: str = ""  #: why the restore from the metadata database has paused the job; "": it has not
     follow_up: FollowUp | None = None  #: the newest one since it was submitted or retried
     parent: tuple[int, int] | None = None  #: uid of the durable job and its step that this is
 
@@ -311,9 +309,10 @@ class ArchivedJob(Record, frozen=True):
 
     id: str
     uid: int
-    state: str  #: "": it was archived before format 4, and is not counted
+    state: str  #: "": unknown, because the archive has lost the job
     submitted_at_ms: Millis = 0
     ended_at_ms: Millis = 0
+    expired: bool = False  #: whether the job has left the masters; the metadata database may still have it
 
 
 class Schedule(Record, frozen=True):
@@ -573,23 +572,12 @@ class JobEvent(Record, frozen=True):
 
 
 class JobEvents(Record, frozen=True):
-    """The events of a job that may not be in the metadata database yet."""
+    """The newest events of a job in the state. Older events are in the archive."""
 
     uid: int
     events: tuple[JobEvent, ...]  #: oldest first
     omitted: int = 0  #: number of older events that were dropped because the limit was reached
     archived: bool = False  #: whether the archive of the masters has older events
-
-
-class Storage(Record, frozen=True):
-    """Where archived jobs and checkpoints are stored."""
-
-    place: str = ""  #: MASTERS or DATABASE; "": not decided yet, so in the database that the leader's settings name
-    url: str = ""  #: of the database, for masters whose settings name none
-    revision: int = 0  #: of the command that has set this
-
-
-MASTERS, DATABASE = "masters", "database"
 
 
 class Saved(Record, frozen=True):

@@ -39,7 +39,6 @@ from tiflow.sched.state.model import (
     Saved,
     Schedule,
     Signal,
-    Storage,
     Story,
     Submission,
 )
@@ -65,7 +64,7 @@ class Head(Record, frozen=True):
     next_placement: int
     persisted: int = 0
     pruned_total: int = 0
-    storage: Storage = Storage()
+    expired_total: int = 0
     archived: int = 0
     files_from: str = ""
     restored_from: str = ""

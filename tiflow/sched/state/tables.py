@@ -35,7 +35,6 @@ from tiflow.sched.state.model import (
     Project,
     Retry,
     Schedule,
-    Storage,
     Story,
     Submission,
     group_spec,
@@ -83,18 +82,18 @@ class Tables:
         failures: Failures of executors, by name, in order of the newest failure.
         schedules: By name, in order of creation.
         projects: By name, in order of creation; projects without settings are missing.
-        events: By job uid, in order of the newest event; events that may not be in the metadata database yet.
+        events: By job uid, in order of the newest event; older events are in the archive.
         stories: By job uid, in order of the newest step.
         steps: The steps and signals of durable jobs.
         submissions: By client, in order of submission.
         submissions_from_ms: Log time from which on no submission was dropped.
         archived_jobs: Counts and ids of the jobs in the archive.
         unarchiving: The parts so far of a job that returns from the archive.
-        persisted: Revision up to which the metadata database is complete.
-        storage: Where archived jobs and checkpoints are stored.
+        persisted: Revision up to which the notes of deletions were dropped.
         archived: Number of changes to the archive of the masters (`sched.archive`).
         checkpoints, files_from: Checkpoints that the masters store (`sched.checkpoints`).
         pruned_total: Number of jobs that were ever pruned.
+        expired_total: Number of jobs that have ever expired from the archive.
         restored_from: Id of the lost cluster whose jobs were restored here; "": none.
         restored_at_ms: Log time at which the restore began. Executors of the lost cluster may still hold leases.
         histories: The oldest first; (): the cluster was never restored.
@@ -131,11 +130,11 @@ class Tables:
         self.archived_jobs = ArchivedJobs()
         self.unarchiving: tuple[UnarchiveJob, ...] = ()
         self.persisted = 0
-        self.storage = Storage()
         self.archived = 0
         self.checkpoints = CheckpointTable()
         self.files_from = ""
         self.pruned_total = 0
+        self.expired_total = 0
         self.restored_from = ""
         self.restored_at_ms: Millis = 0
         self.histories: tuple[History, ...] = ()
