@@ -4,6 +4,7 @@ import ipaddress
 import json
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Any
 
 from tiflow.errors import InvalidArgument
@@ -103,6 +104,22 @@ def parse_address(text: str, key: str) -> tuple[str, int]:
     if not re.fullmatch(r"[0-9]{1,5}", port_text) or not 1 <= int(port_text) <= 65535:
         raise refuse(f"the port {show(port_text)} is not a number between 1 and 65535")
     return host, int(port_text)
+
+
+def address_host(address: str) -> str:
+    """Return the host of an address, without brackets. Unlike `parse_address`, this function checks nothing."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def address_port(address: str) -> int:
+    """Return the port of an address that has been checked before. Raises ValueError if there is no port."""
+    return int(address.rpartition(":")[2])
+
+
+@lru_cache  # clients ask for each call
+def is_local_address(address: str) -> bool:
+    """Whether an address can be reached only from this machine."""
+    return is_loopback(address_host(address))
 
 
 def format_address(host: str, port: int) -> str:

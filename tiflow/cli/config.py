@@ -8,6 +8,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.values import is_local_address
 from tiflow.base.values import is_loopback, parse_addresses
 from tiflow.cli.command import Group
 from tiflow.cli.names import CONTEXT, PROJECT
@@ -91,7 +92,7 @@ def set_context(name: str, token_stdin: bool, **options: str | None) -> None:
 
     saved = read_config()
     info = _info(saved, name)
-    is_local = all(is_loopback(one.rpartition(":")[0].strip("[]")) for one in info.master_addrs)
+    is_local = all(is_local_address(one) for one in info.master_addrs)
     context = saved.contexts[name]
     names_authority = ClientToken((), context.token, context=name, file=context.token_file).authority()
     if not (info.ca_path or is_local or names_authority) and (info.token_id or info.token_file):

@@ -21,6 +21,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from tiflow.base.values import address_port
 from tiflow.base.values import DEFAULT_ADDRESS
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_table
@@ -487,7 +488,7 @@ def _replace_used_ports(children: Sequence[Child]) -> None:
         def hold(address: str) -> str:
             # this sets SO_REUSEADDR, because a previous cluster may have left connections
             try:
-                server = socket.create_server((HOST, int(address.rpartition(":")[2])))
+                server = socket.create_server((HOST, address_port(address)))
             except OSError:
                 server = socket.create_server((HOST, 0))
             stack.enter_context(server)
@@ -507,7 +508,7 @@ def _reserve_ports(children: Sequence[Child], stack: ExitStack) -> list[socket.s
         reserved.append(one := stack.enter_context(socket.socket()))
         one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         with suppress(OSError):  # the child reports it
-            one.bind((HOST, int(address.rpartition(":")[2])))
+            one.bind((HOST, address_port(address)))
     return reserved
 
 

@@ -73,11 +73,10 @@ def master(config: str | None, *, restore_from_metadata: bool, print_timings: bo
     """
     only_on_linux()
     from tiflow.config.master import load_master
-    from tiflow.config.timings import timings
 
     settings = load_master(config, **overrides)
     if print_timings:
-        rows = timings(settings)
+        rows = settings.timings().table()
         if not print_data([{"name": name, "ms": ms, "meaning": meaning} for name, ms, meaning in rows]):
             print_table(("TIMING", "MS", "MEANING"), rows)
         return 0

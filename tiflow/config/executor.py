@@ -7,6 +7,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.config.units import Between, Duration, Size
+from typing import Annotated
 from tiflow.base.shared_store import check_url
 from tiflow.base.toml import Where
 from tiflow.base.values import (
@@ -30,7 +32,6 @@ from tiflow.config.security import (
 )
 from tiflow.config.settings import (
     SHARED_OVERRIDES,
-    YEAR_MS,
     LogConfig,
     ResultsConfig,
     check_addresses,
@@ -69,31 +70,19 @@ class WorkerConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 
     preload: tuple[str, ...] = ()  #: modules that each worker process imports before its first task
     tasks_max: int = 100_000  #: tasks after which a worker process is recycled; 0: unlimited
-    growth_max: str = "512MiB"  #: growth of the resident memory after which a worker process is recycled
-
-    @property
-    def growth_bytes_max(self) -> int:
-        return parse_bytes(self.growth_max, "worker.growth-max")
+    #: growth of the resident memory after which a worker process is recycled
+    growth_max: Annotated[Size, Between("1MiB", "1024TiB")] = Size("512MiB")
 
 
 class RetentionConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """How long logs are kept. Results are kept until their job is deleted."""
 
-    logs_age: str = "168h"  #: maximum age of the newest output of a job
-    logs_size: str = "10GiB"  #: maximum size of all logs; those of the jobs with the oldest output are deleted first
-    disk_reserve: str = "64MiB"  #: free disk space below which an executor accepts no new tasks
-
-    @property
-    def logs_age_s(self) -> float:
-        return parse_duration_ms(self.logs_age, "retention.logs-age", 1_000, YEAR_MS) / 1_000
-
-    @property
-    def logs_bytes_max(self) -> int:
-        return parse_bytes(self.logs_size, "retention.logs-size", 1 << 20)
-
-    @property
-    def disk_reserve_bytes(self) -> int:
-        return parse_bytes(self.disk_reserve, "retention.disk-reserve", 0, 1 << 40)
+    #: maximum age of the newest output of a job
+    logs_age: Annotated[Duration, Between("1s", "366d")] = Duration("168h")
+    #: maximum size of all logs; those of the jobs with the oldest output are deleted first
+    logs_size: Annotated[Size, Between("1MiB", "1024TiB")] = Size("10GiB")
+    #: free disk space below which an executor accepts no new tasks
+    disk_reserve: Annotated[Size, Between("0B", "1TiB")] = Size("64MiB")
 
 
 class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -104,11 +93,8 @@ class LimitsConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     cgroup: str = "auto"
     #: maximum number of threads and processes per attempt; at most half of what the machine allows
     threads: int = 10_000
-    disk: str = ""  #: maximum size of the files in the directory of an attempt; "": unlimited
-
-    @property
-    def disk_bytes(self) -> int:
-        return parse_bytes(self.disk, "limits.disk", 1 << 20) if self.disk else 0
+    #: maximum size of the files in the directory of an attempt; "": unlimited
+    disk: Annotated[Size | None, Between("1MiB", "1024TiB", off="")] = None
 
 
 class SandboxConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -136,7 +122,8 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
     http_addr: str = ""  #: address of /metrics, /healthz and /readyz; "": no HTTP server
     data_dir: str = "./data/executor"
     slots: int = 0  #: number of tasks that run concurrently; 0: the number of cores
-    drain_timeout: str = "10s"  #: time that running tasks have to finish after SIGTERM; then they are handed back
+    #: time that running tasks have to finish after SIGTERM; then they are handed back
+    drain_timeout: Annotated[Duration, Between("0s", "366d")] = Duration("10s")
     labels: dict[str, str] = {}
     resources: dict[str, Any] = {}  #: total resources for running tasks: cpu, memory, and any others
     log_bytes_max: int = 64 << 20  #: maximum size of stdout and of stderr per attempt; only the newest output is kept
@@ -171,10 +158,6 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
             return True
         addresses = filter(None, (self.addr, self.http_addr, *self.join))
         return not all(is_loopback(parse_address(address, "addr")[0]) for address in addresses)
-
-    @property
-    def drain_timeout_s(self) -> float:
-        return parse_duration_ms(self.drain_timeout, "drain-timeout", 0, YEAR_MS) / 1_000
 
     @property
     def capacity(self) -> dict[str, int]:
@@ -271,7 +254,7 @@ def _check_sandbox(sandbox: SandboxConfig, where: Where) -> None:
 
 
 def _check_tasks(config: ExecutorConfig, where: Where) -> None:
-    worker, retention = config.worker, config.retention
+    worker = config.worker
     for module in worker.preload:
         if not all(part.isidentifier() for part in module.split(".")):
             raise InvalidArgument(
@@ -287,8 +270,6 @@ def _check_tasks(config: ExecutorConfig, where: Where) -> None:
     if config.limits.threads < 1:
         raise InvalidArgument(f"{where('limits.threads')} = {config.limits.threads}: must be at least 1")
     _check_sandbox(config.sandbox, where)
-    if config.limits.disk:
-        parse_bytes(config.limits.disk, where("limits.disk"), 1 << 20)
     for name, entry in config.job_types.items():
         if not re.fullmatch(ID_CHARS, name) or len(name) > TYPE_CHARS_MAX:
             raise InvalidArgument(
@@ -299,11 +280,6 @@ def _check_tasks(config: ExecutorConfig, where: Where) -> None:
             raise InvalidArgument(
                 f'{where("job-types")}.{name} = {show(entry)}: must be MODULE:CLASS, for example "ourjobs.tail:Tail"'
             )
-    parse_duration_ms(config.drain_timeout, where("drain-timeout"), 0, YEAR_MS)
-    parse_bytes(worker.growth_max, where("worker.growth-max"), 1 << 20)
-    parse_duration_ms(retention.logs_age, where("retention.logs-age"), 1_000, YEAR_MS)
-    parse_bytes(retention.logs_size, where("retention.logs-size"), 1 << 20)
-    parse_bytes(retention.disk_reserve, where("retention.disk-reserve"), 0, 1 << 40)
     for name, value in config.env.items():
         if not name or "=" in name or "\0" in name + value:
             raise InvalidArgument(f"{where('env')}: {show(name)} cannot be an environment variable")

@@ -6,6 +6,9 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.values import address_port
+from tiflow.config.units import Between, Duration, Size
+from typing import Annotated
 from tiflow.base.shared_store import check_is_url, check_url
 from tiflow.base.toml import Where
 from tiflow.base.values import (
@@ -23,19 +26,17 @@ from tiflow.config.security import (
 )
 from tiflow.config.settings import (
     SHARED_OVERRIDES,
-    YEAR_MS,
     LogConfig,
     ResultsConfig,
     check_addresses,
     check_log,
     load_settings,
 )
-from tiflow.config.timings import check_timings
+from tiflow.config.timings import Timings
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
 
 DISK_RESERVE_BYTES_MAX = 1 << 40
-RETENTION_MS_MAX = 3_650 * 86_400_000
 MASTERS_MAX = 7
 _OVERRIDES = SHARED_OVERRIDES | {
     "http_addr": "http-addr",
@@ -52,76 +53,41 @@ class RaftSettings(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     #: host:port of all masters, including this one; empty: a single master
     peers: tuple[str, ...] = ()
     port: int = 0  #: port for the log connections of the other masters; 0: any free port
-    heartbeat: str = "100ms"
-    election_timeout_min: str = "500ms"
-    election_timeout_max: str = "1s"
-    leader_fallback: str = "1s"
+    heartbeat: Annotated[Duration, Between("10ms", "10s")] = Duration("100ms")
+    election_timeout_min: Annotated[Duration, Between("50ms", "1m")] = Duration("500ms")
+    election_timeout_max: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
+    leader_fallback: Annotated[Duration, Between("50ms", "2m")] = Duration("1s")
     snapshot_entries: int = 50_000
     #: free disk space below which this master accepts no new work and transfers the leadership
     disk_reserve_bytes: int = 64 << 20
-    finalize_after: str = "24h"  #: time after which an upgrade of all masters is final, or "never"
-
-    @property
-    def finalize_after_ms(self) -> int | None:
-        return _finalize_after_ms(self.finalize_after, "raft.finalize-after")
-
-    @property
-    def heartbeat_ms(self) -> int:
-        return parse_duration_ms(self.heartbeat, "raft.heartbeat")
-
-    @property
-    def election_timeout_min_ms(self) -> int:
-        return parse_duration_ms(self.election_timeout_min, "raft.election-timeout-min")
-
-    @property
-    def election_timeout_max_ms(self) -> int:
-        return parse_duration_ms(self.election_timeout_max, "raft.election-timeout-max")
-
-    @property
-    def leader_fallback_ms(self) -> int:
-        return parse_duration_ms(self.leader_fallback, "raft.leader-fallback")
+    #: time after which an upgrade of all masters is final
+    finalize_after: Annotated[Duration | None, Between("0s", "3650d", off="never")] = Duration("24h")
 
 
 class MetadataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     url: str = ""  #: SQLAlchemy URL; "": the masters store archived jobs and checkpoints
-    retention: str = "5m"  #: how long finished jobs stay in memory; after that, they are archived
+    #: how long finished jobs stay in memory; after that, they are archived
+    retention: Annotated[Duration, Between("0s", "3650d")] = Duration("5m")
     active_results_bytes_max: int = 2 << 30  #: see `master.result_limit`; 0: unlimited
     #: what masters without data do if the database has unfinished jobs of another cluster: refuse, restore
     on_lost_data: str = "refuse"
-
-    @property
-    def retention_ms(self) -> int:
-        return parse_duration_ms(self.retention, "metadata.retention", 0, RETENTION_MS_MAX)
 
 
 class DataConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The data that clients send with their jobs: large values, lists of items, files and code."""
 
-    quota: str = "32GiB"  #: of each project, without counting copies
-    lease: str = "30s"  #: time after which the data of a client that no longer responds is removed
-    keep: str = "168h"  #: how long the data of an archived job is kept, as far as there is room
-
-    @property
-    def quota_bytes(self) -> int:
-        return parse_bytes(self.quota, "data.quota")
-
-    @property
-    def lease_ms(self) -> int:
-        return parse_duration_ms(self.lease, "data.lease", 1_000)
-
-    @property
-    def keep_ms(self) -> int:
-        return parse_duration_ms(self.keep, "data.keep", 0, RETENTION_MS_MAX)
+    #: of each project, without counting copies
+    quota: Annotated[Size, Between("1B", "1024TiB")] = Size("32GiB")
+    #: time after which the data of a client that no longer responds is removed
+    lease: Annotated[Duration, Between("1s", "24h")] = Duration("30s")
+    #: how long the data of an archived job is kept, as far as there is room
+    keep: Annotated[Duration, Between("0s", "3650d")] = Duration("168h")
 
 
 class BackupConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     to: str = ""  #: directory or URL of fsspec; "": no scheduled backups
-    every: str = "1h"
+    every: Annotated[Duration, Between("1s", "3650d")] = Duration("1h")
     keep: int = 48  #: number of backups; older ones are deleted
-
-    @property
-    def every_ms(self) -> int:
-        return parse_duration_ms(self.every, "backup.every", 1_000, RETENTION_MS_MAX)
 
 
 class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -132,19 +98,22 @@ class TracesConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
 class BackoffConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
     """The default retry policy of tasks."""
 
-    initial_interval: str = "1s"  #: pause between the first failure and the second attempt
+    #: pause between the first failure and the second attempt
+    initial_interval: Annotated[Duration, Between("0s", "1h")] = Duration("1s")
     multiplier: float = 1.2  #: factor by which each further pause grows
-    max_interval: str = "5m"  #: maximum pause
+    #: maximum pause
+    max_interval: Annotated[Duration, Between("0s", "24h")] = Duration("5m")
     max_try_time: int = 3  #: maximum number of attempts of a task, including the first
-    reset_interval: str = "0s"  #: an attempt that ran at least this long before it failed resets the count; 0s: never
+    #: an attempt that ran at least this long before it failed resets the count; 0s: never
+    reset_interval: Annotated[Duration, Between("0s", "30d")] = Duration("0s")
 
     def policy(self) -> RetryPolicy:
         return RetryPolicy(
             attempts=self.max_try_time,
-            backoff_s=parse_duration_ms(self.initial_interval, "job-backoff.initial-interval", 0) / 1_000,
+            backoff_s=self.initial_interval.seconds,
             backoff_multiplier=self.multiplier,
-            backoff_max_s=parse_duration_ms(self.max_interval, "job-backoff.max-interval", 0) / 1_000,
-            backoff_reset_s=parse_duration_ms(self.reset_interval, "job-backoff.reset-interval", 0, YEAR_MS) / 1_000,
+            backoff_max_s=self.max_interval.seconds,
+            backoff_reset_s=self.reset_interval.seconds,
         )
 
 
@@ -161,9 +130,9 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     advertise_addr: str = ""  #: address at which others reach this master; "": addr
     http_addr: str = "127.0.0.1:10250"  #: address of the HTTP server; "": no HTTP server
     data_dir: str = "./data/master"
-    keepalive_ttl: str = "5s"
-    keepalive_interval: str = "500ms"
-    keepalive_stretch_max: str = "6s"
+    keepalive_ttl: Annotated[Duration, Between("500ms", "1h")] = Duration("5s")
+    keepalive_interval: Annotated[Duration, Between("10ms", "10m")] = Duration("500ms")
+    keepalive_stretch_max: Annotated[Duration, Between("0s", "30s")] = Duration("6s")
     raft: RaftSettings = RaftSettings()
     http: HttpConfig = HttpConfig()
     job_backoff: BackoffConfig = BackoffConfig()
@@ -177,17 +146,16 @@ class MasterConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unk
     audit: AuditConfig = AuditConfig()
     log: LogConfig = LogConfig()
 
-    @property
-    def keepalive_ttl_ms(self) -> int:
-        return parse_duration_ms(self.keepalive_ttl, "keepalive-ttl")
-
-    @property
-    def keepalive_interval_ms(self) -> int:
-        return parse_duration_ms(self.keepalive_interval, "keepalive-interval")
-
-    @property
-    def keepalive_stretch_max_ms(self) -> int:
-        return parse_duration_ms(self.keepalive_stretch_max, "keepalive-stretch-max", 0)
+    def timings(self) -> Timings:
+        return Timings(
+            heartbeat=self.raft.heartbeat,
+            election_timeout_min=self.raft.election_timeout_min,
+            election_timeout_max=self.raft.election_timeout_max,
+            leader_fallback=self.raft.leader_fallback,
+            keepalive_ttl=self.keepalive_ttl,
+            keepalive_interval=self.keepalive_interval,
+            keepalive_stretch_max=self.keepalive_stretch_max,
+        )
 
 
 def load_master(path: str | None, **overrides: Any) -> MasterConfig:
@@ -229,7 +197,7 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         raise InvalidArgument(
             f"{where('raft.snapshot-entries')} = {config.raft.snapshot_entries}: must be between 100 and 10000000"
         )
-    taken = [int(address.rpartition(":")[2]) for address in (addr, http_addr) if address]
+    taken = [address_port(address) for address in (addr, http_addr) if address]
     if not 0 <= config.raft.port <= 65_535 or config.raft.port in taken:
         raise InvalidArgument(
             f"{where('raft.port')} = {config.raft.port}: must be between 0 (any free port) and 65535, and not the "
@@ -248,15 +216,9 @@ def check_master(config: MasterConfig, where: Where = str) -> MasterConfig:
         http_addr=http_addr,
         raft=replace(config.raft, peers=peers),
     )
-    check_timings(checked, where)
-    _finalize_after_ms(config.raft.finalize_after, where("raft.finalize-after"))
+    config.timings().check(where)
     _check_backoff(config.job_backoff, where)
     parse_executor_groups(config.executor_groups, where)
-    parse_duration_ms(config.metadata.retention, where("metadata.retention"), 0, RETENTION_MS_MAX)
-    parse_bytes(config.data.quota, where("data.quota"))
-    parse_duration_ms(config.data.lease, where("data.lease"), 1_000)
-    parse_duration_ms(config.data.keep, where("data.keep"), 0, RETENTION_MS_MAX)
-    parse_duration_ms(config.backup.every, where("backup.every"), 1_000, RETENTION_MS_MAX)
     if not 0 < config.traces.share <= 1:
         raise InvalidArgument(f"{where('traces.share')} = {config.traces.share:g}: must be above 0 and at most 1")
     if (url := config.traces.endpoint) and not re.fullmatch(r"https?://[^/\s]\S*", url):
@@ -284,13 +246,6 @@ def metadata_warning(config: MasterConfig) -> str | None:
         f"metadata.url is SQLite, but the masters are on {len(hosts)} hosts: jobs lose their history and their "
         "checkpoints if the leader changes; run `tiflow metadata move --to masters`, and remove the setting"
     )
-
-
-def _finalize_after_ms(text: str, key: str) -> int | None:
-    try:
-        return None if text == "never" else parse_duration_ms(text, key, 0, RETENTION_MS_MAX)
-    except InvalidArgument as error:
-        raise InvalidArgument(f'{error}, or "never"') from None
 
 
 def _parse_token_option(text: str) -> dict[str, str]:
@@ -330,12 +285,6 @@ def _check_peers(peers: tuple[str, ...], advertise_addr: str, where: Where) -> N
 
 
 def _check_backoff(backoff: BackoffConfig, where: Where) -> None:
-    for key, text, most_ms in (
-        ("initial-interval", backoff.initial_interval, 3_600_000),
-        ("max-interval", backoff.max_interval, 86_400_000),
-        ("reset-interval", backoff.reset_interval, 30 * 86_400_000),
-    ):
-        parse_duration_ms(text, where(f"job-backoff.{key}"), 0, most_ms)
     if not 1 <= backoff.multiplier <= 10:
         raise InvalidArgument(f"{where('job-backoff.multiplier')} = {backoff.multiplier}: must be between 1 and 10")
     if not 1 <= backoff.max_try_time <= ATTEMPTS_MAX:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from tiflow.config.units import Between, Duration
 from tiflow.base.toml import Where
 from tiflow.base.values import is_loopback, parse_address, parse_duration_ms
 from tiflow.errors import InvalidArgument
@@ -13,7 +14,6 @@ from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
 from tiflow.spec.rules import check_id
 
 OWN_TLS = "tls"  #: in a data directory: the keys and certificates that a process has created or received
-_CERT_TTL_MS = 1_000, 366 * 86_400_000
 
 
 class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -42,17 +42,14 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     #: part of the room for jobs, specs and schedules that callers who are limited to projects can fill in each
     project_share: float = 0.5
     accept_old_callers: bool = False  #: for a new data directory in a cluster before `tiflow cluster require-auth`
-    executor_cert_ttl: str = "24h"  #: validity of the certificates of executors that have joined with a token
+    #: validity of the certificates of executors that have joined with a token
+    executor_cert_ttl: Annotated[Duration, Between("1s", "366d")] = Duration("24h")
 
     @property
     def opens_join(self) -> bool:
         """Whether `open_join` has an effect. It needs masters that sign certificates."""
         signs = self.ca_key_path or not self.ca_path
         return bool(self.open_join and signs and not self.insecure)
-
-    @property
-    def executor_cert_ttl_ms(self) -> int:
-        return parse_duration_ms(self.executor_cert_ttl, "security.executor-cert-ttl", *_CERT_TTL_MS)
 
 
 class ExecutorSecurity(SecurityConfig, frozen=True, kw_only=True):
@@ -86,7 +83,6 @@ def check_master_security(
         remedy = "run `tiflow cert ca DIR` once, and give its files to each master (--ca-path, --ca-key-path)"
         for named in (addresses, *({"raft.peers": peer} for peer in peers)):
             _check_local(security, named, remedy, where)
-    parse_duration_ms(security.executor_cert_ttl, where("security.executor-cert-ttl"), *_CERT_TTL_MS)
     if not 0 < security.project_share <= 1:
         raise InvalidArgument(
             f"{where('security.project-share')} = {security.project_share:g}: must be above 0 and at most 1"

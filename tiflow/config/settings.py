@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
+from tiflow.config.units import parse_units
 from tiflow.base.toml import Where, check_keys, read_toml, type_error
 from tiflow.base.values import (
     format_address,
@@ -23,7 +24,6 @@ from tiflow.base.values import (
 )
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
-YEAR_MS = 366 * 86_400_000
 LOG_LEVELS = ("debug", "info", "warning", "error")
 SHARED_OVERRIDES = {
     "name": "name",
@@ -78,8 +78,13 @@ def load_settings(
     def where(key: str) -> str:
         return given.get(key) or (f"{path}: {key}" if path else key)
 
+    return convert_settings(tree, kind, where), where
+
+
+def convert_settings(tree: Mapping[str, Any], kind: type[Config], where: Where = str) -> Config:
+    """Convert the content of a settings file, and check types, durations and sizes. Raises InvalidArgument."""
     try:
-        return msgspec.convert(tree, kind), where
+        return msgspec.convert(parse_units(tree, kind, where), kind)
     except msgspec.ValidationError as error:
         raise type_error(error, tree, where) from None
 

@@ -218,7 +218,7 @@ async def _serve(
     connections = Connections(credentials, (config.addr, config.advertise_addr))
     gate = Gate(uid, key, connections, is_insecure=config.security.insecure)
     boxes = Boxes(data_dir, key, tls.ca_path if tls else "", sandbox.policy, sandbox.uids, config.env)
-    reserve_bytes = config.retention.disk_reserve_bytes
+    reserve_bytes = config.retention.disk_reserve.bytes
     blobs = Blobs(uid, config.name, data_dir, reserve_bytes, members.masters, channels, agent.assignments)
     await blobs.store.open()
     task_files = TaskFiles(data_dir, reserve_bytes, members.masters, channels, agent.has)
@@ -273,7 +273,7 @@ async def _serve(
         bounds = Bounds(
             data_dir,
             config.limits,
-            config.retention.disk_reserve_bytes,
+            config.retention.disk_reserve.bytes,
             running=runner.attempts,
             pids=guardian.pids,
             end=runner.kill_for_excess,
@@ -299,7 +299,7 @@ async def _serve(
             for task in background:
                 if task.done():
                     task.result()
-            await _drain(runner, session, blobs.holder, connected, config.drain_timeout_s)
+            await _drain(runner, session, blobs.holder, connected, config.drain_timeout.seconds)
         finally:
             for each in (*background, stopped, connected):
                 each.cancel()
@@ -387,7 +387,7 @@ def _task_settings(config: ExecutorConfig, data_dir: str, user: task_user.TaskUs
         env=passed | (user.variables if user else {}) | config.env,
         preload=config.worker.preload,
         tasks_max=config.worker.tasks_max,
-        growth_bytes_max=config.worker.growth_bytes_max,
+        growth_bytes_max=config.worker.growth_max.bytes,
         results_url=config.results.store,
     )
 
@@ -424,7 +424,7 @@ async def _served(
         runner.ended_attempts,
         runner.read_items,
         partial(
-            host_info, tls, data_dir, disk_reserve_bytes=config.retention.disk_reserve_bytes, cgroups=cgroup_mode
+            host_info, tls, data_dir, disk_reserve_bytes=config.retention.disk_reserve.bytes, cgroups=cgroup_mode
         ),
     )
     guarded = GuardedServer(server, gate.admit)

@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from starlette.routing import Route
 
 from tiflow.base.clock import SystemClock
-from tiflow.base.values import parse_address, parse_duration_ms
+from tiflow.base.values import address_host, parse_address, parse_duration_ms
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import prepare_data_dir
@@ -185,7 +185,7 @@ class _Master:
             config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
         )
         self.service.stale_archive = self.storage.stale_archive
-        self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after_ms)
+        self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after)
         self.raft.on_applied(self.upgrade_timer.update)
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
 
@@ -321,9 +321,9 @@ class _Master:
             self.raft,
             self.machine,
             self.proposer,
-            ttl_s=parse_duration_ms(self.config.keepalive_ttl, "keepalive-ttl") / 1_000,
-            keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
-            stretch_s_max=self.config.keepalive_stretch_max_ms / 1_000,
+            ttl_s=self.config.keepalive_ttl.seconds,
+            keepalive_s=self.config.keepalive_interval.seconds,
+            stretch_s_max=self.config.keepalive_stretch_max.seconds,
             masters=tuple(member.address for member in self.members),
             results_bytes_max=self.config.metadata.active_results_bytes_max,
             archive=archive,
@@ -424,7 +424,7 @@ class _Master:
                 self.identity,
                 gate.authenticator,
                 [*self.config.http.allowed_hosts, *(parse_address(one.address, "peers")[0] for one in self.members)],
-                self.config.security.executor_cert_ttl_ms,
+                self.config.security.executor_cert_ttl.ms,
             ),
             self.service,
             self.read_relay,
@@ -477,7 +477,7 @@ class _Master:
         gate = WebGate(self.gate, self.api.limits, lambda: self.machine.state)
         app = application([*self.monitoring.routes(), *rest], gate.serve)
         addresses = (self.config.http_addr, *(member.address for member in self.members))
-        hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
+        hosts = [*self.config.http.allowed_hosts, *(address_host(address) for address in addresses)]
         guard = Guard(app, hosts, gate.note_other_site)
         server = WebServer(self.monitoring.http.middleware(guard), self.tls, connections_max)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
@@ -537,13 +537,13 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
         members=members,
         data_dir=str(Path(config.data_dir) / "raft"),
         direct_address=f"{config.addr.rpartition(':')[0]}:{settings.port}",
-        heartbeat_ms=parse_duration_ms(settings.heartbeat, "raft.heartbeat"),
+        heartbeat_ms=settings.heartbeat.ms,
         election_timeout_ms=(
-            parse_duration_ms(settings.election_timeout_min, "raft.election-timeout-min"),
-            parse_duration_ms(settings.election_timeout_max, "raft.election-timeout-max"),
+            settings.election_timeout_min.ms,
+            settings.election_timeout_max.ms,
         ),
         listen_address=config.addr,
-        leader_fallback_ms=parse_duration_ms(settings.leader_fallback, "raft.leader-fallback"),
+        leader_fallback_ms=settings.leader_fallback.ms,
         snapshot_entries=settings.snapshot_entries,
         format=FORMAT,
         disk_reserve_bytes=settings.disk_reserve_bytes,

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
+from tiflow.base.values import address_host, address_port
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
 from tiflow.raft import raft_pb2 as pb
@@ -116,7 +117,7 @@ class Connection(asyncio.Protocol):
 async def connect(address: str, port: int, ticket: bytes, security: Security | None) -> Connection:
     """Connect to `port` on the host of `address`, and send the ticket. Raises OSError, which includes ssl.SSLError
     and TimeoutError."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = address_host(address)
     context = None if security is None else security.context(server_side=False)
     name, loop = None if security is None else security.master_host(host), asyncio.get_running_loop()
     async with asyncio.timeout(TIMEOUT_S):
@@ -133,11 +134,10 @@ class Listener:
         self, address: str, security: Security | None, admit: Callable[[bytes, Connection], Awaitable[None]]
     ) -> None:
         """Listen on `address` (host:port); port 0 selects a free port. Raises FailedPrecondition."""
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]")
+        host, port = address_host(address), address_port(address)
         try:
             self._socket = socket.create_server(
-                (host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=socket.SOMAXCONN
+                (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=socket.SOMAXCONN
             )
         except OSError as error:
             raise FailedPrecondition(

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 import grpc
 from msgspec.structs import replace
 
+from tiflow.base.values import address_port, address_host
 from tiflow.errors import InvalidArgument, Throttled, TiflowError
 from tiflow.rpc import status
 from tiflow.security import guest
@@ -47,7 +48,7 @@ class Connections:
     def __init__(self, credentials: Credentials, addresses: Iterable[str]) -> None:
         self.uses_tls = isinstance(credentials, Tls)
         self._credentials = credentials
-        self._ports = tuple({address.rpartition(":")[2] for address in addresses})
+        self._ports = tuple({address_port(address) for address in addresses if address})
         self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
 
     def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
@@ -134,7 +135,7 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 @lru_cache(KNOWN_MAX)
 def host_of(peer: str) -> str:
     """Return the host of a peer such as `ipv4:HOST:PORT` or `ipv6:%5BHOST%5D:PORT`."""
-    return unquote(peer).partition(":")[2].rpartition(":")[0].strip("[]")
+    return address_host(unquote(peer).partition(":")[2])
 
 
 def printable(text: bytes | str) -> str:

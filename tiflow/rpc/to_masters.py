@@ -16,6 +16,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
+from tiflow.base.values import is_local_address
 from tiflow.base.values import DEFAULT_ADDRESS, is_loopback
 from tiflow.errors import (
     InvalidArgument,
@@ -122,7 +123,7 @@ class MasterChannel:
 
     def metadata(self, address: str) -> tuple[tuple[str, str | bytes], ...]:
         """Return the metadata of a call to a master. A token is sent only with TLS or on loopback."""
-        token = self._token and (self.uses_tls or _is_local(address)) and self._token.get(address)
+        token = self._token and (self.uses_tls or is_local_address(address)) and self._token.get(address)
         proof = ((AUTHORIZATION, f"Bearer {token}"),) if token else self._name
         return (*proof, (STALE, "1")) if address == self.stale_address else proof
 
@@ -282,11 +283,6 @@ class MasterChannel:
             if address not in self._channels:
                 self._channels[address] = self.open_channel(address, tls, OPTIONS)
             return self._channels[address]
-
-
-@lru_cache
-def _is_local(address: str) -> bool:
-    return is_loopback(address.rpartition(":")[0].strip("[]"))
 
 
 class _Search:

@@ -8,6 +8,7 @@ from typing import Any, Self
 
 from msgspec import Struct
 
+from tiflow.base.values import address_port, is_local_address
 from tiflow.base.values import is_loopback
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import config_dir, write_file
@@ -46,13 +47,12 @@ class LocalKey(Struct, frozen=True, tag=True):
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
         """The proof is valid for one port, so that a process which takes a free one cannot use it elsewhere."""
-        host, _, port = address.rpartition(":")
-        if not is_loopback(host.strip("[]")):
+        if not is_local_address(address):
             return []
         claim = f"{self.kind}/{self.name}"
-        return [("grpc.secondary_user_agent", f"{MARK}{claim}/{self._signature(claim, port)}")]
+        return [("grpc.secondary_user_agent", f"{MARK}{claim}/{self._signature(claim, address_port(address))}")]
 
-    def identify(self, user_agent: str, ports: tuple[str, ...]) -> Principal:
+    def identify(self, user_agent: str, ports: tuple[int, ...]) -> Principal:
         """Return the process that has called one of these ports; UNVERIFIED if its proof is wrong."""
         claim, _, signature = user_agent.partition(MARK)[2].rpartition("/")
         if user_agent.isascii() and any(hmac.compare_digest(signature, self._signature(claim, one)) for one in ports):
@@ -60,7 +60,7 @@ class LocalKey(Struct, frozen=True, tag=True):
             return Principal(kind, name, proof="local")
         return Principal(UNVERIFIED, "process", proof="local")
 
-    def _signature(self, claim: str, port: str) -> str:
+    def _signature(self, claim: str, port: int) -> str:
         return hmac.digest(_key(self.path), f"{port}/{claim}".encode(), "sha256").hex()
 
     def channel_credentials(self) -> None:

@@ -23,6 +23,7 @@ import grpc
 import grpc.aio
 from msgspec import Struct
 
+from tiflow.base.values import address_host, address_port
 from tiflow.base.files import memory_file
 from tiflow.base.grpc_channel import new_channel
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
@@ -256,7 +257,7 @@ class Tls(Struct, tag=True, dict=True):
         """
         if not any(word in details.lower() for word in _CERTIFICATE_WORDS):
             return ""
-        host = address.rpartition(":")[0].strip("[]")
+        host = address_host(address)
         try:
             names = self._names_at(address)
         except ssl.SSLCertVerificationError as error:
@@ -283,12 +284,11 @@ class Tls(Struct, tag=True, dict=True):
 
     def _names_at(self, address: str) -> list[str]:
         """Return the hosts in a server's certificate. Raises OSError or ValueError if the CA did not sign it."""
-        host, _, port = address.rpartition(":")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(cadata=self._files().ca.decode("ascii", "ignore"))
         context.check_hostname = False  # the names are returned, and not checked
         context.set_alpn_protocols(["h2"])
-        with socket.create_connection((host.strip("[]"), int(port)), CHECK_S_MAX) as raw:
+        with socket.create_connection((address_host(address), address_port(address)), CHECK_S_MAX) as raw:
             raw.settimeout(CHECK_S_MAX)
             with context.wrap_socket(raw) as shown:
                 names: Any = (shown.getpeercert() or {}).get("subjectAltName", ())
@@ -428,21 +428,20 @@ def shown_authorities(address: str) -> list[str]:
 
     Raises OSError.
     """
-    host, _, port = address.rpartition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with (
-        _connect(host, int(port)) as raw,
+        _connect(address) as raw,
         context.wrap_socket(raw) as connection,
     ):
         chain = connection._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
     return [one.public_bytes() for one in chain or ()][1:]
 
 
-def _connect(host: str, port: int) -> socket.socket:
+def _connect(address: str) -> socket.socket:
     try:
-        return socket.create_connection((host.strip("[]"), port), FETCH_S_MAX)
+        return socket.create_connection((address_host(address), address_port(address)), FETCH_S_MAX)
     except UnicodeError:  # for example two dots in a row
         raise OSError("is not a valid host name") from None
 

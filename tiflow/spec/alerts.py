@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from shlex import quote
 
+from tiflow.base.values import is_local_address
 from tiflow.base.values import is_loopback
 from tiflow.spec.health import diagnose, master_warnings
 from tiflow.spec.overview import Alert, ClusterOverview, Problem
@@ -67,7 +68,7 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.stale or overview.executors["alive"]:
         return
     join = f"tiflow executor --join {','.join(one.address for one in overview.masters)}"
-    if not all(is_loopback(one.address.rpartition(":")[0].strip("[]")) for one in overview.masters):
+    if not all(is_local_address(one.address) for one in overview.masters):
         join += " --addr 0.0.0.0:10241 --advertise-addr ITS_IP:10241"
     if overview.open_join is not None and not overview.open_join.closed:
         join += " --open-join"

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from tiflow.base.values import is_local_address
 from tiflow.base.terminal import size
 from tiflow.base.values import OFFSET_MS_MAX, is_loopback, show_offset
 
@@ -77,7 +78,7 @@ def _why_not_formed(reachable: Sequence["MasterInfo"], down: Sequence[str]) -> s
 
 def alone_warning(addresses: Sequence[str]) -> str:
     """Return a warning if a cluster with masters at these addresses serves other machines with only one; else ""."""
-    if len(addresses) != 1 or is_loopback(addresses[0].rpartition(":")[0].strip("[]")):
+    if len(addresses) != 1 or is_local_address(addresses[0]):
         return ""
     return (
         f"master {addresses[0]} is alone, so the cluster is not highly available; for three masters, list all their "

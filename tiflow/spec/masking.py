@@ -40,7 +40,7 @@ def masked_config(work: Framework) -> Any:
 
 def masked_settings(settings: Struct) -> Any:
     """Like `masked`, but the names of fields count as keys."""
-    return masked(to_builtins(settings))
+    return masked(to_builtins(settings, enc_hook=str))
 
 
 def masked(value: Any, name: str = "", depth: int = 0) -> Any:

@@ -36,14 +36,15 @@ pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_
 
 WAIT_S = 30 * SLOWDOWN
 START = """
-import json, sys, msgspec
+import json, sys
 from tests.system.security import machine
 from tiflow.config.executor import ExecutorConfig
+from tiflow.config.settings import convert_settings
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
 machine.enter(sys.argv[2], **json.loads(sys.argv[3]))
 try:
-    sys.exit(run(msgspec.json.decode(open(sys.argv[1]).read(), type=ExecutorConfig), sys.argv[1]))
+    sys.exit(run(convert_settings(json.load(open(sys.argv[1])), ExecutorConfig), sys.argv[1]))
 except TiflowError as error:
     sys.exit(str(error))
 """

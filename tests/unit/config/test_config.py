@@ -1,17 +1,20 @@
 """Every error in a file or on the command line is a single line that names the key, the value and the remedy."""
 
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, get_args, get_origin
 
 import click
 import pytest
+from msgspec import Struct
+from msgspec.structs import fields
 
 from tiflow.cli.executor import executor
 from tiflow.cli.master import master
-from tiflow.config.executor import load_executor
-from tiflow.config.master import load_master, metadata_warning
+from tiflow.config.executor import ExecutorConfig, load_executor
+from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir
-from tiflow.config.timings import timings, worst_election_ms
+from tiflow.config.units import Between, Duration, Size
+from tiflow.spec.masking import masked_settings
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.spec.model import DEFAULT_RETRY, RetryPolicy
 
@@ -36,9 +39,9 @@ def test_a_master_needs_no_settings():
 
     assert (config.addr, config.advertise_addr, config.name) == ("127.0.0.1:10240",) * 3
     assert config.raft.peers == ()
-    assert (config.keepalive_ttl_ms, config.keepalive_interval_ms) == (5_000, 500)
-    assert (config.raft.heartbeat_ms, config.raft.leader_fallback_ms) == (100, 1_000)
-    assert (config.raft.election_timeout_min_ms, config.raft.election_timeout_max_ms) == (500, 1_000)
+    assert (config.keepalive_ttl.ms, config.keepalive_interval.ms) == (5_000, 500)
+    assert (config.raft.heartbeat.ms, config.raft.leader_fallback.ms) == (100, 1_000)
+    assert (config.raft.election_timeout_min.ms, config.raft.election_timeout_max.ms) == (500, 1_000)
 
 
 def test_an_executor_needs_a_master():
@@ -148,6 +151,9 @@ def test_peers_can_be_one_list_or_repeated_options():
             ['job-backoff.initial-interval = "2h"', "must be between 0ms and 1h"],
         ),
         ("[job-backoff]\ninital-interval = '2s'", ["did you mean job-backoff.initial-interval?"]),
+        ("keepalive-ttl = 5", ["keepalive-ttl = 5", "write a number and a unit"]),
+        ("[raft]\nfinalize-after = 'soon'", ['raft.finalize-after = "soon"', "is not a duration", 'or "never"']),
+        ("[data]\nquota = '0B'", ['data.quota = "0B"', "must be between 1B and"]),
         ("keepalive-ttl = '2h'", ['keepalive-ttl = "2h"', "must be between 500ms and 1h"]),
     ],
 )
@@ -217,6 +223,33 @@ def test_errors_in_the_settings_of_an_executor(
     assert all(part in message for part in parts), message
 
 
+def test_durations_and_sizes_are_numbers_in_code_and_text_in_diagnostics(tmp_path: Path):
+    path = write(tmp_path, "drain-timeout = '1.5s'\n[limits]\ndisk = ''\n[worker]\ngrowth-max = '2MiB'")
+
+    config = load_executor(path, join="127.0.0.1:1")
+
+    assert (config.drain_timeout.ms, config.drain_timeout.seconds) == (1_500, 1.5)
+    assert config.worker.growth_max.bytes == 2 << 20
+    assert config.limits.disk is None
+    shown = masked_settings(config)
+    assert (shown["drain-timeout"], shown["worker"]["growth-max"]) == ("1500ms", "2MiB")
+
+
+@pytest.mark.parametrize("config", [MasterConfig(), ExecutorConfig()], ids=["master", "executor"])
+def test_every_duration_and_size_has_a_range_that_contains_its_default(config: Struct):
+    tables = [config]
+    for table in tables:
+        for field in fields(table):
+            default = getattr(table, field.name)
+            if isinstance(default, Struct):
+                tables.append(default)
+            elif isinstance(default, Duration | Size):
+                assert get_origin(field.type) is Annotated, field.name
+                between = get_args(field.type)[1]
+                assert isinstance(between, Between), field.name
+                assert type(default)(str(default), field.name, between) == default
+
+
 def test_a_missing_file():
     assert "--config = /no/such.toml: cannot be read (No such file" in refusal(load_master, "/no/such.toml")
 
@@ -244,9 +277,9 @@ def test_a_warning_if_each_master_has_its_own_metadata(tmp_path: Path, peers: st
 def test_the_timings_contain_the_lease_of_the_leader():
     config = load_master(None)
 
-    table = {name: ms for name, ms, _ in timings(config)}
+    table = {name: ms for name, ms, _ in config.timings().table()}
 
-    assert table["worst election"] == worst_election_ms(config.raft) == 1_300
+    assert table["worst election"] == config.timings().worst_election_ms == 1_300
     assert table["lease as the leader sees it"] == 6_000
 
 

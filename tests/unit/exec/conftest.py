@@ -30,12 +30,13 @@ TASK_TIMEOUT_MS = int(1_000 * SLOWDOWN)
 TIMED_OUT = f"timed out after {TASK_TIMEOUT_MS / 1_000:g} s"
 
 _START = """
-import sys, msgspec
+import json, sys
 from tiflow.config.executor import ExecutorConfig
+from tiflow.config.settings import convert_settings
 from tiflow.errors import TiflowError
 from tiflow.exec.main import run
 try:
-    sys.exit(run(msgspec.json.decode(sys.argv[1], type=ExecutorConfig)))
+    sys.exit(run(convert_settings(json.loads(sys.argv[1]), ExecutorConfig)))
 except TiflowError as error:
     print(error.code, error, file=sys.stderr)
     sys.exit(error.exit_code)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tiflow.config.units import Duration
 from tiflow.config.master import load_master
 from tiflow.errors import InvalidArgument
 from tiflow.spec.upgrade import pending_upgrade
@@ -25,7 +26,7 @@ def test_the_automatic_finalization_waits_for_every_master(other: MasterInfo, ex
 
 
 def test_finalize_after_is_a_duration_or_never():
-    values = [load_master(None, finalize_after=text).raft.finalize_after_ms for text in ("0s", "7d", "never")]
-    assert values == [0, 7 * 86_400_000, None]
+    values = [load_master(None, finalize_after=text).raft.finalize_after for text in ("0s", "7d", "never")]
+    assert values == [Duration("0s"), Duration("168h"), None]
     with pytest.raises(InvalidArgument, match=r'finalize-after = .*soon.*, or "never"'):
         load_master(None, finalize_after="soon")

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
+from tiflow.base.values import address_host, address_port, is_local_address, format_address
 from tiflow.base.clock import proven_offset_ms
 from tiflow.base.values import is_loopback
 from tiflow.client.doctor.machine import Machine
@@ -184,9 +185,8 @@ def _try_ports(facts: Facts) -> None:
     ports = dict(list(ports.items())[:: len(ports) // (EXECUTOR_PORTS_MAX + 1) + 1])
     for master in facts.masters:
         if master.http_address:  # the address on which it listens, so the host may be 0.0.0.0
-            host, port = master.address.rpartition(":")[0], master.http_address.rpartition(":")[2]
-            if not is_loopback(master.http_address.rpartition(":")[0].strip("[]")) or is_loopback(host.strip("[]")):
-                ports["master", master.name] = f"{host}:{port}"
+            if is_local_address(master.address) or not is_local_address(master.http_address):
+                ports["master", master.name] = format_address(address_host(master.address), address_port(master.http_address))
     errors = at_once({key: partial(_connect, address) for key, address in ports.items()}, 2 * PORT_S)
     for kind, name in ports:
         found = facts.http_ports if kind == "master" else facts.executor_ports
@@ -194,9 +194,8 @@ def _try_ports(facts: Facts) -> None:
 
 
 def _connect(address: str) -> str:
-    host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), PORT_S).close()
+        socket.create_connection((address_host(address), address_port(address)), PORT_S).close()
     except (OSError, ValueError) as error:
         return (getattr(error, "strerror", "") or str(error)).lower()
     return ""

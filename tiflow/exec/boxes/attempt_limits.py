@@ -37,7 +37,7 @@ class Bounds:
     ) -> None:
         self._data_dir = data_dir
         self._threads_max = threads_max(limits)
-        self._disk_bytes = limits.disk_bytes
+        self._disk_bytes = limits.disk.bytes if limits.disk else 0
         self._reserve_bytes = reserve_bytes
         self._running = running
         self._pids = pids

@@ -71,7 +71,7 @@ class DiskMonitor:
             await asyncio.sleep(CHECK_S)
 
     def check(self) -> None:
-        problem = disk_problem(self._data_dir, self._retention.disk_reserve_bytes, unhealthy=bool(self._problem))
+        problem = disk_problem(self._data_dir, self._retention.disk_reserve.bytes, unhealthy=bool(self._problem))
         if problem != self._problem:
             self._problem = problem
             if problem:
@@ -81,7 +81,7 @@ class DiskMonitor:
             self._on_change(problem)
 
     async def _prune(self) -> None:
-        older_than_s, bytes_max = time.time() - self._retention.logs_age_s, self._retention.logs_bytes_max
+        older_than_s, bytes_max = time.time() - self._retention.logs_age.seconds, self._retention.logs_size.bytes
         removed, self.logs_bytes = await asyncio.to_thread(
             logs.prune, self._data_dir, older_than_s, bytes_max, set(self._running())
         )

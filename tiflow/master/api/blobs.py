@@ -71,7 +71,7 @@ class BlobService:
         keeper, project = self._keeper, request.project
         keys = [Key(project, blob) for blob in request.blobs]
         is_new = await self._lease(keeper, request, keys)
-        kept, until_s = partial(Kept, project, self._config.lease_ms), monotonic() + WAIT_S_MAX
+        kept, until_s = partial(Kept, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
         if is_new and request.result is not None and len(keys) == 1:
             self._adopt(keeper, keys[0], request)
         while not request.only_lease and request.lease in keeper.catalog.leases:
@@ -111,7 +111,7 @@ class BlobService:
             except ResourceExhausted:
                 await keeper.sweep()  # data may have been released just before
                 catalog.check_quota(project, keys, keeper.quota_bytes(project))
-        catalog.lease(request.lease, project, keys, monotonic() + self._config.lease_ms / 1e3, monotonic())
+        catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
     def _adopt(self, keeper: Keeper, key: Key, request: api.KeepBlobs) -> None:
@@ -143,7 +143,7 @@ class BlobService:
             catalog.end_lease(id, now_s)
         for id in request.renew:
             if id in catalog.leases:
-                catalog.leases[id].until_s = now_s + self._config.lease_ms / 1e3
+                catalog.leases[id].until_s = now_s + self._config.lease.seconds
         return [id for id in request.renew if id not in catalog.leases]
 
     async def find_blobs(self, request: api.FindBlobs, caller: Caller) -> Sources:

@@ -124,7 +124,7 @@ class StorageService:
 
     def _open(self, location: str, term: int) -> Archive:
         machine, proposer = self._machine, self._proposer
-        shared, retention_ms = (machine, proposer, self._clock), self._config.metadata.retention_ms
+        shared, retention_ms = (machine, proposer, self._clock), self._config.metadata.retention.ms
         if location != MASTERS:
             return DatabaseArchive(location, self._raft.cluster_id, *shared, term=term, retention_ms=retention_ms)
         checkpoints = ReplicatedCheckpoints(machine, proposer, self._raft.barrier, self._copy, self._values, term)

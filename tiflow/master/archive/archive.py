@@ -38,7 +38,7 @@ PRUNE_PAUSE_S = 0.005  #: between two commands, while more jobs are due
 BEHIND_MAX = 1_000  #: changes that may wait for the disk of the leader
 MOVING = "the metadata is being moved (`tiflow metadata move`); try again"
 READ_THREADS_MAX = 2  #: threads for reads; a database that hangs can block only these
-DEFAULT_RETENTION_MS, OLD_RETENTION_MS = MetadataConfig().retention_ms, 7 * 86_400_000
+DEFAULT_RETENTION_MS, OLD_RETENTION_MS = MetadataConfig().retention.ms, 7 * 86_400_000
 PINNED_S = 2.0  #: an unarchived job stays in the state at least this long, for the request that needs it
 #: Recently read jobs with this many result rows or bytes of specs are cached, because a reader sends many requests.
 CACHED_ROWS_MIN, CACHED_BYTES_MIN, CACHED_JOBS_MAX, CACHED_S = 1_000, 100_000, 4, 30.0

@@ -95,7 +95,7 @@ class ScheduledBackups:
 
     async def run(self) -> None:
         """Write backups until canceled."""
-        loop, every_s = asyncio.get_running_loop(), self._settings.every_ms / 1_000
+        loop, every_s = asyncio.get_running_loop(), self._settings.every.seconds
         while self._settings.to:
             try:
                 self.last_at_ms = await _in_daemon_thread(partial(self._back_up_if_due, loop, self._clock.now_ms()))
@@ -113,7 +113,7 @@ class ScheduledBackups:
             destination, cluster_id = Destination(self._settings.to), self._cluster_id()
             # a file from a clock that was ahead must neither delay new backups nor displace them
             earlier = [one for one in destination.backups(cluster_id) if one[0] <= now_ms]
-            if earlier and now_ms < earlier[-1][0] + self._settings.every_ms:
+            if earlier and now_ms < earlier[-1][0] + self._settings.every.ms:
                 return earlier[-1][0]
             path = destination.add(_from_loop(self._parts(), loop), cluster_id, now_ms, self._scratch)
             log.info("backup_written", file=path)

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import msgpack
 
+from tiflow.base.values import address_host
 from tiflow.errors import PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import Audit
 from tiflow.master.auth.authentication import Authenticator, EndedToken
@@ -40,7 +41,7 @@ class Gate:
         self.audit = audit
         self.floods = Floods()
         self._tls = tls
-        self._hosts = {address.rpartition(":")[0].strip("[]") for address in masters}
+        self._hosts = {address_host(address) for address in masters}
 
     async def caller(self, method: str, context: Any) -> Caller:
         """Return the caller, or the one for which a follower calls. Raises TiflowError."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from tiflow.base.values import address_host
 from tiflow.base import terminal
 from tiflow.base.values import is_loopback
 from tiflow.config.master import DataConfig
@@ -66,7 +67,7 @@ class Keeper:
         self._machine = machine()
         self._began_s = monotonic()
         #: until then, clients may have leases that this leader does not know
-        self._settled_s = monotonic() + config.lease_ms / 1e3
+        self._settled_s = monotonic() + config.lease.seconds
         self._jobs: dict[int, Collection[Key]] = {}  #: the blobs of the jobs in the state, except pools, by uid
         self._deleted: set[int] = set()  #: jobs, since the last sweep
         self._copying: set[Key] = set()
@@ -119,7 +120,7 @@ class Keeper:
             ):
                 places[uid] = Place(uid, session.machine, False, stock.size_bytes if stock else 0)
         for address in self.masters:
-            stock, host = stocks.get(address), address.rpartition(":")[0].strip("[]")
+            stock, host = stocks.get(address), address_host(address)
             guess = self._machine if address == self.masters[0] or is_loopback(host) else host
             places[address] = Place(
                 address, stock.machine if stock else guess, True, stock.size_bytes if stock else 0
@@ -289,7 +290,7 @@ class Keeper:
             elif entry.touched_s < began_s:  # else a job that is newer than `used` may refer to it
                 catalog.set_unneeded(key, entry)
                 if (key in ended or entry.spare_until_ms > now_ms) and entry.holders:
-                    spare.append((now_ms + self._config.keep_ms if key in ended else entry.spare_until_ms, key))
+                    spare.append((now_ms + self._config.keep.ms if key in ended else entry.spare_until_ms, key))
                 elif began_s > max(self._settled_s, entry.touched_s + LINGER_S) and key not in self._copying:
                     catalog.discard(key, entry)
         await self.census.count(unsafe, used | scheduled, places.live, len(spare), began_s)
@@ -305,7 +306,7 @@ class Keeper:
         state, used, ended = self._state(), set[Key](), set[Key]()
         jobs, schedules = list(state.jobs.values()), list(state.schedules.values())
         for uid in [uid for uid in self._jobs if uid not in state.job_ids]:
-            self.catalog.archive(uid, self._jobs.pop(uid), now_ms + self._config.keep_ms)
+            self.catalog.archive(uid, self._jobs.pop(uid), now_ms + self._config.keep.ms)
         async for job in in_slices(jobs):
             project, is_there = job.spec.project, job.uid in state.job_ids
             if is_there and (job.spec.framework or job.uid not in self._jobs):  # only those can be updated
@@ -328,7 +329,7 @@ class Keeper:
                 self.catalog.discard(key, self.catalog.entries[key])
 
     def quota_bytes(self, project: str) -> int:
-        return self._state().project(project).data_bytes_max or self._config.quota_bytes
+        return self._state().project(project).data_bytes_max or self._config.quota.bytes
 
 
 def _keys(project: str, groups: Iterable[GroupSpec]) -> Iterator[Key]:

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from tiflow.config.units import Duration
 from tiflow.base.clock import Clock
 from tiflow.errors import NoSpace, NotLeader, TiflowError
 from tiflow.master.replica.proposer import Proposer
@@ -32,13 +33,13 @@ log = structlog.get_logger()
 
 class UpgradeTimer:
     """The time since which this master has run this release. Create it before the journal in `directory` is opened,
-    and call `update` after that. `after_ms` is `finalize-after`; None means never."""
+    and call `update` after that. `finalize_after` None means never."""
 
-    def __init__(self, directory: Path, machine: Machine, clock: Clock, after_ms: int | None) -> None:
+    def __init__(self, directory: Path, machine: Machine, clock: Clock, finalize_after: Duration | None) -> None:
         self._path = directory / TIMER_FILE
         self._machine = machine
         self._clock = clock
-        self._after_ms = after_ms
+        self._finalize_after = finalize_after
         self._since_ms = clock.now_ms()
         self._was_pending = False
         self._is_saved = False
@@ -49,9 +50,9 @@ class UpgradeTimer:
 
     def left_ms(self) -> int | None:
         """Return the time until this master agrees to an automatic finalization, or None if it never does."""
-        if self._after_ms is None:
+        if self._finalize_after is None:
             return None
-        return max(0, self._after_ms - max(0, self._clock.now_ms() - self._since_ms))
+        return max(0, self._finalize_after.ms - max(0, self._clock.now_ms() - self._since_ms))
 
     def update(self) -> None:
         """Write the file if an upgrade is pending, and delete it afterwards."""

@@ -187,21 +187,21 @@ class Environments:
                 self._boxes.release(box, may_run=True)
         took_s = round(time.monotonic() - started_s, 1)
         log.info("environment_built", job=assignment.job_id, size_bytes=built.size_bytes, took_s=took_s)
-        self._evict(self._config.packages.cache_bytes)
+        self._evict(self._config.packages.cache_size.bytes)
 
     async def _watch(self, running: asyncio.Task[None], box: Box, name: str) -> None:
         """Wait for a build, within the limits of time and space. Raises CannotRun, NoSpace, OSError."""
         config = self._config
         started_s = measured_s = time.monotonic()
         while not (await asyncio.wait([running], timeout=DISK_CHECK_S))[0]:
-            if time.monotonic() - started_s > config.packages.build_timeout_s:
+            if time.monotonic() - started_s > config.packages.build_timeout.seconds:
                 raise CannotRun(f"{name}: not built within {config.packages.build_timeout} (packages.build-timeout)")
             # before the reserve is reached, at which tasks are killed
-            if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve_bytes):
+            if disk.missing_bytes(self._data_dir, 2 * config.retention.disk_reserve.bytes):
                 self._evict(0)
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
-                if await asyncio.to_thread(attempt_limits.size, box.path, box.uid) > config.limits.disk_bytes:
+                if await asyncio.to_thread(attempt_limits.size, box.path, box.uid) > config.limits.disk.bytes:
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
                 measured_s = time.monotonic()
         running.result()
@@ -212,7 +212,7 @@ class Environments:
             os.makedirs(self._directory, 0o700, exist_ok=True)
             os.chmod(self._directory, 0o711)
             size_bytes = trees.seal(source, draft)
-            if size_bytes > self._config.packages.cache_bytes:
+            if size_bytes > self._config.packages.cache_size.bytes:
                 raise CannotRun(
                     f"{name}: must have at most {self._config.packages.cache_size} (packages.cache-size), got "
                     f"{show_bytes(size_bytes)}"
