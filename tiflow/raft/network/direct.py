@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 from tiflow.base.values import address_host, address_port
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
 from tiflow.errors import FailedPrecondition
-from tiflow.raft import raft_pb2 as pb
 from tiflow.raft.api import Security
+from tiflow.raft.wire import raft_pb2 as pb
 
 log = structlog.get_logger()
 
