@@ -8,8 +8,7 @@ import click
 import msgspec
 from msgspec import Struct
 
-from tiflow.base.values import is_local_address
-from tiflow.base.values import is_loopback, parse_addresses
+from tiflow.base.values import is_local_address, parse_addresses
 from tiflow.cli.command import Group
 from tiflow.cli.names import CONTEXT, PROJECT
 from tiflow.cli.options import given

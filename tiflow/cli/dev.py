@@ -21,8 +21,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from tiflow.base.values import address_port
-from tiflow.base.values import DEFAULT_ADDRESS
+from tiflow.base.values import DEFAULT_ADDRESS, address_port
 from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_table
 from tiflow.cli.ui import open_browser, write_login_page

@@ -11,7 +11,7 @@ the rest of the code can trust the values. An error names the key, its value and
 - `settings` reads the file, applies the overrides, and declares the tables that both processes have.
 - `units` defines `Duration` and `Size`, for values such as "500ms" and "2GiB".
 
-To add a setting, add a field to a struct and a line to the file in `conf/`. A test checks that the two defaults agree.
+To add a setting, add a field to a struct and a line to the file in `conf/`. A test checks that the defaults agree.
 A duration or a size declares its range on the field, and needs no further code. Other values are checked in
 `check_master` or `check_executor`.
 """

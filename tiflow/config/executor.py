@@ -2,21 +2,17 @@
 
 import os
 import re
-from typing import Any
+from typing import Annotated, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.config.units import Between, Duration, Size
-from typing import Annotated
 from tiflow.base.shared_store import check_url
 from tiflow.base.toml import Where
 from tiflow.base.values import (
     is_loopback,
     normal_address,
     parse_address,
-    parse_bytes,
-    parse_duration_ms,
     parse_pairs,
     show,
     show_bytes,
@@ -38,6 +34,7 @@ from tiflow.config.settings import (
     check_log,
     load_settings,
 )
+from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import TYPE_CHARS_MAX
 from tiflow.spec.parse import check_label, parse_labels, parse_resources

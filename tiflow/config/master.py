@@ -1,21 +1,17 @@
 """The settings of a master."""
 
 import re
-from typing import Any
+from typing import Annotated, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from tiflow.base.values import address_port
-from tiflow.config.units import Between, Duration, Size
-from typing import Annotated
 from tiflow.base.shared_store import check_is_url, check_url
 from tiflow.base.toml import Where
 from tiflow.base.values import (
+    address_port,
     normal_address,
     parse_address,
-    parse_bytes,
-    parse_duration_ms,
     show,
 )
 from tiflow.config.executor_groups import parse_executor_groups
@@ -33,6 +29,7 @@ from tiflow.config.settings import (
     load_settings,
 )
 from tiflow.config.timings import Timings
+from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import ATTEMPTS_MAX, RetryPolicy
 

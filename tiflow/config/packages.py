@@ -1,13 +1,13 @@
 """The settings `[packages]` of executors."""
 
 import re
+from typing import Annotated
 
 from msgspec import Struct
 
-from tiflow.config.units import Between, Duration, Size
-from typing import Annotated
 from tiflow.base.toml import Where
-from tiflow.base.values import parse_bytes, parse_duration_ms, show
+from tiflow.base.values import show
+from tiflow.config.units import Between, Duration, Size
 from tiflow.errors import InvalidArgument
 
 _INDEX_URL = r"file:///\S*|https?://([^\s/?#@]+@)?([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?(/[^\s@,]*)?"

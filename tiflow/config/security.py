@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from tiflow.config.units import Between, Duration
 from tiflow.base.toml import Where
-from tiflow.base.values import is_loopback, parse_address, parse_duration_ms
+from tiflow.base.values import is_loopback, parse_address
+from tiflow.config.units import Between, Duration
 from tiflow.errors import InvalidArgument
 from tiflow.security.principal import JOIN, METRICS, ROLES, check_role
 from tiflow.spec.rules import check_id

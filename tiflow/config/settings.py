@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from tiflow.config.units import parse_units
 from tiflow.base.toml import Where, check_keys, read_toml, type_error
 from tiflow.base.values import (
     format_address,
@@ -22,6 +21,7 @@ from tiflow.base.values import (
     show,
     split_commas,
 )
+from tiflow.config.units import parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
 
 LOG_LEVELS = ("debug", "info", "warning", "error")

@@ -33,7 +33,7 @@ class Duration:
         minimum_ms, maximum_ms = 0, 1 << 50
         if between is not None:
             minimum_ms, maximum_ms = Duration(between.minimum).ms, Duration(between.maximum).ms
-        self.ms = parse_duration_ms(text, key, minimum_ms, maximum_ms)
+        self.ms: int = parse_duration_ms(text, key, minimum_ms, maximum_ms)
         self.seconds = self.ms / 1_000
 
     def __eq__(self, other: object) -> bool:
@@ -53,7 +53,7 @@ class Size:
         minimum, maximum = 0, 1 << 50
         if between is not None:
             minimum, maximum = Size(between.minimum).bytes, Size(between.maximum).bytes
-        self.bytes = parse_bytes(text, key, minimum, maximum)
+        self.bytes: int = parse_bytes(text, key, minimum, maximum)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Size) and self.bytes == other.bytes

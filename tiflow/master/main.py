@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from starlette.routing import Route
 
 from tiflow.base.clock import SystemClock
-from tiflow.base.values import address_host, parse_address, parse_duration_ms
+from tiflow.base.values import address_host, parse_address
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import prepare_data_dir

@@ -10,14 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 import grpc
 
-from tiflow.base.values import is_local_address
-from tiflow.base.values import DEFAULT_ADDRESS, is_loopback
+from tiflow.base.values import DEFAULT_ADDRESS, is_local_address
 from tiflow.errors import (
     InvalidArgument,
     NoSpace,

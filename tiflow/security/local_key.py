@@ -9,7 +9,6 @@ from typing import Any, Self
 from msgspec import Struct
 
 from tiflow.base.values import address_port, is_local_address
-from tiflow.base.values import is_loopback
 from tiflow.errors import FailedPrecondition
 from tiflow.security.files import config_dir, write_file
 from tiflow.security.principal import UNVERIFIED, Principal

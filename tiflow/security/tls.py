@@ -23,9 +23,9 @@ import grpc
 import grpc.aio
 from msgspec import Struct
 
-from tiflow.base.values import address_host, address_port
 from tiflow.base.files import memory_file
 from tiflow.base.grpc_channel import new_channel
+from tiflow.base.values import address_host, address_port
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey

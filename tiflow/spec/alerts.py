@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from shlex import quote
 
 from tiflow.base.values import is_local_address
-from tiflow.base.values import is_loopback
 from tiflow.spec.health import diagnose, master_warnings
 from tiflow.spec.overview import Alert, ClusterOverview, Problem
 from tiflow.spec.upgrade import obstacles, pending_upgrade

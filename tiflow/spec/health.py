@@ -3,9 +3,8 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from tiflow.base.values import is_local_address
 from tiflow.base.terminal import size
-from tiflow.base.values import OFFSET_MS_MAX, is_loopback, show_offset
+from tiflow.base.values import OFFSET_MS_MAX, is_local_address, show_offset
 
 if TYPE_CHECKING:
     from tiflow.spec.views import MasterInfo

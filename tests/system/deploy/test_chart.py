@@ -441,7 +441,9 @@ def test_masters_know_what_executors_of_autoscaled_groups_offer(installed: Manif
         assert (group.slots, group.labels, group.capacity) == (config.slots, config.labels, config.capacity)
         assert config.results.store == masters.results.store == "file:///results"
         assert "replicas" not in spec
-        assert config.drain_timeout.seconds == spec["template"]["spec"]["terminationGracePeriodSeconds"] - 10 == 86_400
+        assert (
+            config.drain_timeout.seconds == spec["template"]["spec"]["terminationGracePeriodSeconds"] - 10 == 86_400
+        )
 
 
 def test_masters_answer_to_the_names_of_keda_and_the_ingress(installed: Manifests, tmp_path: Path):

@@ -14,8 +14,8 @@ from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master, metadata_warning
 from tiflow.config.settings import prepare_data_dir
 from tiflow.config.units import Between, Duration, Size
-from tiflow.spec.masking import masked_settings
 from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.spec.masking import masked_settings
 from tiflow.spec.model import DEFAULT_RETRY, RetryPolicy
 
 ROOT = Path(__file__).parents[3]

@@ -9,9 +9,8 @@ from typing import Any, TypeVar
 
 from msgspec import Struct
 
-from tiflow.base.values import address_host, address_port, is_local_address, format_address
 from tiflow.base.clock import proven_offset_ms
-from tiflow.base.values import is_loopback
+from tiflow.base.values import address_host, address_port, format_address, is_local_address
 from tiflow.client.doctor.machine import Machine
 from tiflow.errors import FailedPrecondition, PermissionDenied, TiflowError, Unauthenticated, Unavailable
 from tiflow.rpc import api
@@ -184,9 +183,11 @@ def _try_ports(facts: Facts) -> None:
     ports = {("executor", one.name): one.address for one in facts.executor_hosts if not one.error}
     ports = dict(list(ports.items())[:: len(ports) // (EXECUTOR_PORTS_MAX + 1) + 1])
     for master in facts.masters:
-        if master.http_address:  # the address on which it listens, so the host may be 0.0.0.0
-            if is_local_address(master.address) or not is_local_address(master.http_address):
-                ports["master", master.name] = format_address(address_host(master.address), address_port(master.http_address))
+        if not master.http_address:
+            continue
+        if is_local_address(master.address) or not is_local_address(master.http_address):
+            host = address_host(master.address)  # the host on which the HTTP server listens may be 0.0.0.0
+            ports["master", master.name] = format_address(host, address_port(master.http_address))
     errors = at_once({key: partial(_connect, address) for key, address in ports.items()}, 2 * PORT_S)
     for kind, name in ports:
         found = facts.http_ports if kind == "master" else facts.executor_ports

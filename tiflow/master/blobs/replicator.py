@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from tiflow.base.values import address_host
 from tiflow.base import terminal
-from tiflow.base.values import is_loopback
+from tiflow.base.values import address_host, is_loopback
 from tiflow.config.master import DataConfig
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError

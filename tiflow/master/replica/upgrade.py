@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from tiflow.config.units import Duration
 from tiflow.base.clock import Clock
+from tiflow.config.units import Duration
 from tiflow.errors import NoSpace, NotLeader, TiflowError
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.node import RaftNode
