@@ -65,7 +65,7 @@ def test_from_zero_to_twenty_executors_and_back_no_task_runs_twice(new_cluster, 
     eventually(lambda: wanted(cluster, follower) is None)  # and not 0, which would stop busy executors
 
 
-SHORT_HANDOVER = "from tiflow.exec import main; main.HANDOVER_S_MAX = 0.01"
+SHORT_HANDOVER = "from tiflow.exec import executor; executor.HANDOVER_S_MAX = 0.01"
 
 
 @pytest.mark.parametrize("lease_expires", [False, True])

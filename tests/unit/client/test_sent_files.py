@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
+from tests.unit.exec.conftest import context_in
 from tiflow.client import working_dir
 from tiflow.client.sent_files import ship_files
 from tiflow.errors import InvalidArgument, NoSpace
@@ -106,7 +106,7 @@ async def test_an_executor_without_room_for_a_copy_leaves_the_tasks_to_others(tm
     spec = GroupSpec("main", Command(("true",)), files=Files("/", "/app", is_sent=True), attachments=(pack,))
 
     with pytest.raises(NoSpace, match="the copy of working_dir and inputs needs"):
-        await TaskFiles(str(tmp_path), 0, Mock(), Mock(), bool).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
+        await TaskFiles(context_in(tmp_path), list).prepare(Assignment(1, "job", 1, spec, 0, 1, 1))
 
 
 def test_the_blob_depends_on_content_and_executable_bits_only(tmp_path: Path):

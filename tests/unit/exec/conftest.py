@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -22,8 +23,14 @@ from tests.support.hanging import HangingShare, hanging_share
 from tests.support.leftovers import remove_cgroup
 from tests.support.ports import free_port
 from tests.unit.exec.fake_leader import FakeLeader, eventually
+from tiflow.config.executor import ExecutorConfig
+from tiflow.daemon.tasks import Scope
+from tiflow.exec.agent.core import Agent
 from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.reports.journal import Journal
 from tiflow.exec.sandbox.policy import Policy
+from tiflow.exec.worker.main import Settings
 
 #: for tests in which one task times out, while others must have enough time
 TASK_TIMEOUT_MS = int(1_000 * SLOWDOWN)
@@ -365,3 +372,22 @@ async def lead() -> AsyncIterator[Callable[..., Any]]:
 async def leader(lead: Callable[..., Any]) -> FakeLeader:
     leader: FakeLeader = await lead()
     return leader
+
+
+def context_in(data_dir: Path, **parts: Any) -> ExecutorContext:
+    """Return the context of an executor without a guardian or a network. `parts` replace its components."""
+    defaults = {
+        "config": ExecutorConfig(),
+        "uid": "u1",
+        "settings": Settings(str(data_dir), 1 << 20, 1 << 20),
+        "credentials": None,
+        "agent": Agent(1),
+        "guardian": Mock(),
+        "boxes": boxes_in(data_dir),
+        "journal": Journal(str(data_dir / "journal")),
+        "ended_attempts": Mock(),
+        "channels": Mock(),
+        "masters": Mock(),
+        "tasks": Scope("test"),
+    }
+    return ExecutorContext(**defaults | parts)

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec import msgpack
 
-from tests.unit.exec.conftest import boxes_in
+from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import eventually
 from tiflow.base.files import memory_file
 from tiflow.exec.agent.actions import Assignment, Run
@@ -19,7 +19,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import keeping, layout, outputs
 from tiflow.exec.data.results import Keeper
 from tiflow.exec.reports import salvage
-from tiflow.exec.run.runner import Runner
+from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.worker import main
 from tiflow.spec.model import GroupSpec, Python
 
@@ -121,16 +121,15 @@ async def test_a_worker_dies_while_the_files_of_its_task_are_moved(tmp_path: Pat
     agent.succeeded.return_value = agent.worker_died.return_value = []
     guardian.start_worker.side_effect = lambda token, box, fds, **_: memories.append(os.dup(fds[1]))
     guardian.run_helper.side_effect = lambda box, function, *arguments: asyncio.to_thread(outputs.collect, *arguments)
-    runner = Runner(agent, guardian, Mock(), main.Settings(str(tmp_path), 1, 1), Mock(), boxes_in(tmp_path))
-    monkeypatch.setattr(runner, "do", lambda actions: None)
-    runner._workers.start(RUN, {})
-    process = runner._workers.busy[0]
+    driver = PythonDriver(context_in(tmp_path, agent=agent, guardian=guardian), lambda actions: None)
+    driver.start(RUN)
+    process = driver.busy[0]
     os.mkdir(process.box.work_dir)
     end = finish(process.box.path, 3)
     write(memories[0], [end], {main.POSITION: RUN.number << 32 | 3})
     os.close(memories[0])
 
-    runner._child_ended({"op": "exit", "token": process.token, "status": 9})
+    driver.child_ended({"op": "exit", "token": process.token, "status": 9}, "")
     await eventually((tmp_path / "files/7/g/3.1").exists)
     assert not agent.method_calls, "nothing is reported before the files are on the disk"
     may_sync.set()

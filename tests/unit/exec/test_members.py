@@ -4,32 +4,35 @@ import asyncio
 import socket
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from tests.unit.exec.test_member_protocol import until
-from tiflow.exec.run.members import Members, MemberSlot
+from tiflow.config.executor import ExecutorConfig
+from tiflow.daemon.tasks import Scope
+from tiflow.exec.run.members import MemberProcess, Members
 from tiflow.exec.worker import member_protocol as protocol
 from tiflow.framework.port import Report, Request, Response, Sample
 from tiflow.rpc import tiflow_pb2 as pb
 
 
-def member(placement: int, index: int) -> MemberSlot:
+def member(placement: int, index: int) -> MemberProcess:
     assignment = SimpleNamespace(placement=placement, job_uid=7, group="worker")
     run = SimpleNamespace(assignment=assignment, start=index)
-    return cast(MemberSlot, SimpleNamespace(run=run, key=(7, "worker", index)))
+    return cast(MemberProcess, SimpleNamespace(run=run, key=(7, "worker", index)))
 
 
 def reported(members: Members) -> dict[tuple[int, int], bytes]:
     return {(report.placement, report.index): report.status for report in members.take_reports()}
 
 
-def unused() -> Any:
-    return None
+def new_members() -> Members:
+    return Members(Mock(config=ExecutorConfig(), tasks=Scope("test")))
 
 
 async def test_a_job_master_starts_when_the_rows_of_all_its_workers_have_arrived():
-    members, master = Members(unused(), {}, unused(), unused()), member(3, 0)
+    members, master = new_members(), member(3, 0)
     rows = [pb.Member(name=f"w/{index}", state="running") for index in range(3)]
     members.take_rows(pb.Members(placement=3, whole=True, more=True, members=rows[:1]))
     waiting = asyncio.create_task(members._rows_for(master))
@@ -44,7 +47,7 @@ async def test_a_job_master_starts_when_the_rows_of_all_its_workers_have_arrived
 
 
 def test_workers_of_one_placement_have_separate_reports():
-    members = Members(unused(), {}, unused(), unused())
+    members = new_members()
     first, second = member(3, 0), member(3, 1)
 
     members._take_report(first, Report(b"a"))
@@ -58,7 +61,7 @@ def test_workers_of_one_placement_have_separate_reports():
 
 
 def test_the_last_report_of_an_ended_member_is_sent_only_once():
-    members = Members(unused(), {}, unused(), unused())
+    members = new_members()
     first, second = member(3, 0), member(3, 1)
     members._take_report(first, Report(b"last"))
     members._take_report(second, Report(b"b"))
@@ -71,7 +74,7 @@ def test_the_last_report_of_an_ended_member_is_sent_only_once():
 
 
 def test_metrics_beyond_the_limits_are_not_sent_to_the_leader():
-    members, large = Members(unused(), {}, unused(), unused()), "x" * 201
+    members, large = new_members(), "x" * 201
     invalid = Sample(large, 1), Sample("n", 1, {"a": large}), Sample("n", 1, {large: "a"}), Sample("n", 1, kind=large)
 
     members._take_report(member(3, 0), Report(b"", (*invalid, Sample("valid", 1))))
@@ -80,7 +83,7 @@ def test_metrics_beyond_the_limits_are_not_sent_to_the_leader():
 
 
 async def test_the_agent_decodes_no_message_with_too_many_values():
-    members, slot = Members(unused(), {}, unused(), unused()), cast(Any, member(3, 0))
+    members, slot = new_members(), cast(Any, member(3, 0))
     slot.sock, other_end = socket.socketpair()
     slot.is_master, slot.stopping, slot.end = False, "canceled", None
     members._begin = lambda *_: protocol.Rows(())  # type: ignore[method-assign, assignment, return-value]

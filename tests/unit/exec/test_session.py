@@ -6,12 +6,13 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
+from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import FakeLeader
-from tiflow.exec.agent.core import Agent
+from tiflow.config.executor import ExecutorConfig
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.session import Identity, Session
-from tiflow.exec.reports.journal import Journal
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.rpc.server import Connections
 
@@ -20,28 +21,26 @@ GATE = Gate("u1", b"key", Connections(None, ()), is_insecure=True)
 
 def idle_runner() -> Any:
     """Return a substitute for a runner without tasks."""
-    agent = Agent(1)
-    masters = SimpleNamespace(follow=lambda *_: None)
-    members = SimpleNamespace(masters=masters, resend_all=lambda: None, has_unsent=False, on_report=None)
     return SimpleNamespace(
-        agent=agent,
-        members=members,
-        step_calls=StepCalls(),
-        do=lambda _: None,
-        set_final_report=lambda _: None,
-        join_cluster=lambda _: None,
-        kept_jobs=list,
+        members=SimpleNamespace(resend_all=lambda: None, has_unsent=False, on_report=None),
+        workers=SimpleNamespace(step_calls=StepCalls()),
+        preparer=SimpleNamespace(activities=dict),
+        perform=lambda _: None,
         on_change=None,
         stuck="",
-        preparing=dict,
     )
+
+
+def session_with(leader: FakeLeader, runner: Any, data_dir: Path, **parts: Any) -> Session:
+    context = context_in(data_dir, config=ExecutorConfig(join=(leader.address,)), **parts)
+    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
+    return Session(context, identity, runner, GATE, Random(1))
 
 
 async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: Any, tmp_path: Path) -> None:
     old, new, runner, known = await lead(), await lead(), idle_runner(), []
-    runner.members.masters.follow = lambda _, masters: known.append(masters)
-    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-    session = Session(identity, (old.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None, GATE)
+    masters = Mock(follow=lambda _, addresses: known.append(addresses))
+    session = session_with(old, runner, tmp_path, masters=masters)
     connected = asyncio.create_task(session.run())
     await old.until(lambda: old.kept)
 
@@ -56,8 +55,7 @@ async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: A
 async def test_a_stretch_makes_heartbeats_rarer_and_the_lease_longer(lead: Any, tmp_path: Path) -> None:
     leader, runner = await lead(ttl_ms=100_000), idle_runner()
     leader.stretch_ms = 300
-    identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-    session = Session(identity, (leader.address,), runner, Journal(str(tmp_path / "journal")), Random(1), None, GATE)
+    session = session_with(leader, runner, tmp_path)
     connected = asyncio.create_task(session.run())
     await leader.until(lambda: any(beat.lease_left_ms > 100_000 for beat in leader.beats))
     began_s, count = time.monotonic(), len(leader.beats)
@@ -74,9 +72,7 @@ async def test_a_session_that_is_woken_while_it_is_canceled_ends(lead: Any, tmp_
     leader: FakeLeader = await lead()
     for turns in range(8):  # turns of the event loop between the wake-up and the cancellation
         runner = idle_runner()
-        identity = Identity(uid="u1", name="e1", address="127.0.0.1:1", slots=1)
-        journal = Journal(str(tmp_path / "journal"))
-        session = Session(identity, (leader.address,), runner, journal, Random(1), None, GATE)
+        session = session_with(leader, runner, tmp_path)
         connected = asyncio.create_task(session.run())
         await leader.until(lambda: leader.kept)  # it has sent its first messages, and waits
         leader.kept.clear()

@@ -2,7 +2,7 @@
 
 from unittest.mock import MagicMock
 
-from tiflow.exec.run.python import WorkerProcess
+from tiflow.exec.run.worker_process import WorkerProcess
 
 
 def test_a_position_that_changes_all_the_time_does_not_hang_the_agent():

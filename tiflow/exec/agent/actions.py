@@ -1,5 +1,6 @@
 """The agent's input (assignments) and output (actions)."""
 
+from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from msgspec import Raw, Struct
@@ -99,3 +100,5 @@ class KillAll(Struct, frozen=True):
 
 
 Action: TypeAlias = Run | Skip | Terminate | Kill | KillAll
+#: Performs actions in order: `Runner.perform`. Code that gives events to the agent passes it the agent's answer.
+Perform: TypeAlias = Callable[[Iterable[Action]], None]

@@ -206,8 +206,11 @@ class GuardianClient:
         self._send({"op": "signal", "token": token, "signal": int(signum)})
 
     def release_child(self, token: str) -> None:
-        """Release a child whose results are all in the journal; it is killed if it is still alive."""
-        self._send({"op": "read", "token": token})
+        """Release a child whose results were all read. It is killed if it is still alive.
+
+        The guardian must keep the results until they are in the journal. The caller writes the journal before the
+        next iteration of the event loop, so the message is sent then."""
+        asyncio.get_running_loop().call_soon(self._send, {"op": "read", "token": token})
 
     async def pids(self) -> dict[str, int]:
         """Return the pids of all children, by token."""

@@ -124,7 +124,7 @@ class Boxes:
         self, data_dir: str, key: bytes, ca_path: str, policy: Policy, uids: range, fixed: Collection[str] = ()
     ) -> None:
         self._data_dir, self._key, self._ca_path = data_dir, key, ca_path
-        self._policy, self._uids, self._fixed = policy, uids, fixed
+        self._policy, self.uids, self._fixed = policy, uids, fixed
         self._free: list[Box] = []
         self._numbers = itertools.count(1)
         self._used_uids: set[int] = set()
@@ -148,7 +148,7 @@ class Boxes:
     def release(self, box: Box, *, may_run: bool = False) -> None:
         """Take a box back. `may_run`: whether a killed process may still hang in it."""
         # with its uid, the next task would get the files that this one has left elsewhere
-        if box.close() and not may_run and len(self._uids) == 1 and len(self._free) < FREE_MAX:
+        if box.close() and not may_run and len(self.uids) == 1 and len(self._free) < FREE_MAX:
             box.is_reused = True
             self._free.append(box)
             return
@@ -164,16 +164,16 @@ class Boxes:
         return Box(path, self._next_uid(), variables, self._key, has_tmp=self._policy.has_tmp)
 
     def _next_uid(self) -> int:
-        for _ in self._uids:
+        for _ in self.uids:
             self._turn += 1
-            if (uid := self._uids[self._turn % len(self._uids)]) not in self._used_uids:
+            if (uid := self.uids[self._turn % len(self.uids)]) not in self._used_uids:
                 break
         self._used_uids.add(uid)
         return uid
 
     def _temporary(self, path: str) -> dict[str, str]:
         directory = "/tmp" if self._policy.mounts else layout.tmp_dir(path)
-        names = ["TMPDIR"] * self._policy.has_tmp + ["HOME"] * (len(self._uids) > 1)
+        names = ["TMPDIR"] * self._policy.has_tmp + ["HOME"] * (len(self.uids) > 1)
         own = {"TIFLOW_OWN_TMP": "1"} if self._policy.has_own_tmp else {}
         return {name: directory for name in names if name not in self._fixed} | own
 

@@ -3,12 +3,13 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 import structlog
 
 from tiflow.config.executor import RetentionConfig
 from tiflow.exec.data import logs
+from tiflow.exec.linux import task_user
 
 CHECK_S = 0.5
 PRUNE_S = 60.0
@@ -39,6 +40,25 @@ def missing_bytes(data_dir: str, reserve_bytes: int) -> int:
         return 0
     free = disk.f_bavail * disk.f_frsize
     return int(reserve_bytes * RECOVERED) - free if free < reserve_bytes else 0
+
+
+def used_bytes(directory: str, uid: int) -> int:
+    """Return the disk space that the files of a directory take, in bytes."""
+    with task_user.file_access(uid):
+        return sum(_sizes(directory))
+
+
+def _sizes(directory: str) -> Iterator[int]:
+    directories = [directory]
+    while directories:
+        try:
+            with os.scandir(directories.pop()) as entries:
+                for entry in entries:
+                    yield entry.stat(follow_symlinks=False).st_blocks * 512
+                    if entry.is_dir(follow_symlinks=False):
+                        directories.append(entry.path)
+        except OSError:  # removed meanwhile
+            continue
 
 
 class DiskMonitor:

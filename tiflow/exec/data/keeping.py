@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from tiflow.base.files import sync_directory
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, outputs
+from tiflow.exec.data.results import End
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.trees import remove_tree
-from tiflow.exec.worker.main import End
 from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Result
 

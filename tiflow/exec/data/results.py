@@ -4,13 +4,29 @@ Worker processes and members import this.
 """
 
 import hashlib
+from typing import Annotated, TypeAlias
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from tiflow.base import shared_store
 from tiflow.exec.data import layout
 from tiflow.exec.linux.trees import create_file
-from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, KeptResult, Result
+from tiflow.spec.model import RESULT_INLINE_BYTES_MAX, ErrorText, KeptResult, Result
+
+Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
+
+
+class End(Struct, array_like=True, frozen=True):
+    """The outcome of one task. The Ends of a batch are in the order of its tasks."""
+
+    result: Result | None  #: None: the task failed or was stopped
+    run_us: Count
+    error: ErrorText = ""
+    final: bool = False
+    stopped: bool = False  #: whether the agent stopped the task
+    cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
+    memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
+    leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
 
 
 class ResultTooLarge(Exception):

@@ -126,3 +126,21 @@ def _text(path: Path) -> str:
         return path.read_text().strip()
     except OSError:
         return ""
+
+
+def attempt_threads_max(configured: int) -> int:
+    """Return the limit on threads of an attempt: as configured, but at most half of the machine's limit."""
+    return min(configured, threads_max() // 2)
+
+
+class OomKills:
+    """Watches the number of processes that the kernel has killed because memory ran out."""
+
+    def __init__(self) -> None:
+        self._seen = oom_kills()
+
+    def has_new(self) -> bool:
+        """Return whether the kernel has killed a process since the last call."""
+        before = self._seen
+        self._seen = oom_kills()
+        return self._seen > before

@@ -88,6 +88,11 @@ set_mask: Callable[[int, Iterable[int]], object] = _signal.pthread_sigmask
 DEFAULT_HANDLER: object = _signal.SIG_DFL
 
 
+def now() -> float:
+    """Return the time in seconds (CLOCK_BOOTTIME), the common clock of agent and guardian."""
+    return boot_ns() / 1e9
+
+
 def fork_for_exec() -> int:
     """Fork like `os.fork`, for a child that soon executes a program. This process must have a single thread.
 

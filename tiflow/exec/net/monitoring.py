@@ -11,12 +11,13 @@ from starlette.applications import Starlette
 from tiflow import __version__
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import Page, ProcessMetrics
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data.disk import DiskMonitor
+from tiflow.exec.linux.procs import now
 from tiflow.exec.net.session import Session
-from tiflow.exec.run.runner import Runner, now
+from tiflow.exec.run.runner import Runner
 from tiflow.security import expiry
 from tiflow.security.tls import Tls
-from tiflow.store.holder import Holder
 from tiflow.web.monitoring import health_routes, metrics_route
 from tiflow.web.server import WebServer, listen
 
@@ -24,13 +25,13 @@ CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
 
 
 class Monitoring:
-    def __init__(self, runner: Runner, session: Session, disk: DiskMonitor, data_dir: str, holder: Holder) -> None:
-        self._holder = holder
+    def __init__(self, context: ExecutorContext, runner: Runner, session: Session, disk: DiskMonitor) -> None:
+        self._holder = runner.preparer.blobs.holder
         self._runner = runner
-        self._agent = runner.agent
+        self._agent = context.agent
         self._session = session
         self._disk = disk
-        self._data_dir = data_dir
+        self._data_dir = context.data_dir
         self._process = ProcessMetrics()
 
     @asynccontextmanager
@@ -67,7 +68,7 @@ class Monitoring:
         page.gauge("tiflow_executor_connected", "1 with a session and a lease", self._connected)
         page.gauge("tiflow_executor_slots", "Slots", {"free": agent.slots - used, "used": used}, "state")
         page.counter("tiflow_executor_tasks_ended_total", "Attempts that have ended", outbox.totals, "outcome")
-        page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.worker_starts)
+        page.counter("tiflow_executor_worker_starts_total", "Worker processes started", self._runner.workers.forked)
         page.gauge("tiflow_executor_outbox_events", "Reports that the leader has not committed", len(outbox))
         with suppress(OSError):
             free = shutil.disk_usage(self._data_dir).free

@@ -4,8 +4,9 @@ import asyncio
 import hashlib
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -13,17 +14,16 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base import shared_store
-from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon.log import recent_lines
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError, Unavailable
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, logs, outputs
-from tiflow.exec.data.attempts import AttemptStore
-from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.run.members import Members
 from tiflow.rpc import status
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.host import host_info
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorServicer
-from tiflow.spec.diagnosis import HostInfo
+from tiflow.security.tls import Tls
 from tiflow.spec.items import items_encode
 from tiflow.spec.masking import masked_settings
 from tiflow.spec.rules import check_id
@@ -38,30 +38,22 @@ _Context: TypeAlias = Any  #: grpc.aio.ServicerContext; gRPC has no types
 
 
 class Server(ExecutorServicer):  # type: ignore[misc]
-    """The gRPC service. `runs(job_uid, group, index, attempt)` returns whether an attempt may still write to its
-    log."""
+    """The gRPC service. `tls` and `cgroup_mode` are shown to operators who inspect this host."""
 
-    def __init__(
-        self,
-        uid: str,
-        config: ExecutorConfig,
-        data_dir: str,
-        runs: Callable[[int, str, int, int], bool],
-        members: Members,
-        recent: RecentOutput,
-        attempts: AttemptStore,
-        read_items: Callable[[str, str], Awaitable[list[str]]],
-        inspect: Callable[[], HostInfo],
-    ) -> None:
-        self._inspect = inspect
-        self._uid = uid
-        self._config = config
-        self._data_dir = data_dir
-        self._recent = recent
-        self._runs = runs
-        self._attempts = attempts
+    def __init__(self, context: ExecutorContext, members: Members, tls: Tls | None, cgroup_mode: str) -> None:
+        reserve_bytes = context.config.retention.disk_reserve.bytes
+        self._inspect = partial(
+            host_info, tls, context.data_dir, disk_reserve_bytes=reserve_bytes, cgroups=cgroup_mode
+        )
+        self._uid = context.uid
+        self._config = context.config
+        self._data_dir = context.data_dir
+        self._recent = context.recent_output
+        self._agent = context.agent
+        self._attempts = context.ended_attempts
+        self._boxes = context.boxes
+        self._guardian = context.guardian
         self._members = members
-        self._read_items = read_items
         self._item_readers = asyncio.Semaphore(ITEM_READERS_MAX)
         self._lister = ThreadPoolExecutor(4, thread_name_prefix="tiflow-files")
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
@@ -95,6 +87,20 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             await status.abort(context, Unavailable(f"the items cannot be read: {error}"))
         except TiflowError as error:
             await status.abort(context, error)
+
+    async def _read_items(self, pattern: str, file: str) -> list[str]:
+        """Read the items of a scheduled job. Raises InvalidArgument, OSError."""
+        path = pattern or file
+        box = self._boxes.take("items")
+        may_run = True
+        try:
+            if box.has_own_tmp and path.startswith("/tmp/"):  # otherwise the run would be empty
+                raise InvalidArgument(f"{path}: in this sandbox, each task has its own /tmp; use another directory")
+            items = await self._guardian.run_helper(box, "read_items", pattern, file)
+            may_run = False
+            return items
+        finally:
+            self._boxes.release(box, may_run=may_run)
 
     async def FetchResult(self, request: pb.FetchRequest, context: _Context) -> AsyncIterator[pb.Chunk]:
         try:
@@ -164,7 +170,7 @@ class Server(ExecutorServicer):  # type: ignore[misc]
             if request.HasField("tail_lines") and stream not in request.offsets:
                 await asyncio.to_thread(reader.skip_to_last_lines, request.tail_lines)
         while True:
-            ended = not self._runs(*task)  # checked before reading, so that the last output is not missed
+            ended = not self._agent.runs(*task)  # checked before reading, so that the last output is not missed
             for stream, reader in readers:
                 while data := reader.read(LOG_CHUNK_BYTES):
                     parts = reader.with_times(data) if request.timestamps else [(data, reader.offset, 0)]
@@ -203,11 +209,11 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         task = (request.job_uid, request.group, request.index)
         if request.attempt:
             paths = (logs.log_path(self._data_dir, *task, request.attempt, stream) for stream in logs.STREAMS)
-            if self._runs(*task, request.attempt) or any(logs.LogReader(path).exists() for path in paths):
+            if self._agent.runs(*task, request.attempt) or any(logs.LogReader(path).exists() for path in paths):
                 return request.attempt
         else:
             newest = logs.newest_attempt(self._data_dir, *task)
-            running = next((a for a in range(newest, newest + 600) if self._runs(*task, a)), 0)
+            running = next((a for a in range(newest, newest + 600) if self._agent.runs(*task, a)), 0)
             if newest or running:
                 return max(newest, running)
         raise NotFound(

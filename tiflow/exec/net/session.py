@@ -23,16 +23,18 @@ from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup
-from tiflow.exec.agent.core import LARGE_BACKLOG, Agent
+from tiflow.exec.agent.core import LARGE_BACKLOG
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.linux.procs import now
 from tiflow.exec.net.gate import Gate
 from tiflow.exec.net.pace import Pace
 from tiflow.exec.reports import convert, journal, reporter
-from tiflow.exec.reports.journal import Journal
-from tiflow.exec.run.runner import Runner, now
+from tiflow.exec.run.job_data import JobData
+from tiflow.exec.run.runner import Runner
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.status import is_ours
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.security.tls import Credentials, open_aio_channel
+from tiflow.security.tls import open_aio_channel
 from tiflow.spec.rules import check_id
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -111,29 +113,21 @@ def _is_same_place(old: pb.Hello, new: Identity) -> bool:
 class Session:
     """Keeps one stream with the leader until `close`. `run` returns after that, or raises a permanent error."""
 
-    def __init__(
-        self,
-        identity: Identity,
-        join: tuple[str, ...],
-        runner: Runner,
-        kept: Journal,
-        rng: Random,
-        credentials: Credentials,
-        gate: Gate,
-        secret_files: tuple[str, ...] = (),
-    ) -> None:
+    def __init__(self, context: ExecutorContext, identity: Identity, runner: Runner, gate: Gate, rng: Random) -> None:
+        self._context = context
         self._gate = gate
-        self._secret_files = secret_files
+        self._secret_files = context.config.secrets.files
         self._identity = identity
-        self._journal = kept
-        self._old_journal = journal.read(kept.path)  #: of a previous incarnation whose end was not reported
+        self._journal = context.journal
+        self._old_journal = journal.read(self._journal.path)  #: of a previous incarnation whose end was not reported
         if (author := self._old_journal[0]) is not None and not _is_same_place(author, identity):
             self._old_journal = None, []  # its author may be alive, and this report would end its lease
         self._runner = runner
-        self._agent: Agent = runner.agent
+        self._job_data = JobData(context, runner.workers)
+        self._agent = context.agent
         self._rng = rng
-        self._credentials = credentials
-        self._masters = list(join)
+        self._credentials = context.credentials
+        self._masters = list(context.config.join)
         self._announced: set[str] = set()  #: masters according to the last welcome
         self._hold = pb.Hold()  #: of the last grant
         self._hint = ""  #: address of the leader according to another master; "": unknown
@@ -156,7 +150,7 @@ class Session:
         self.is_open = False  #: whether a leader has welcomed the current stream
         self._sent_unhealthy = ""
         runner.on_change, runner.members.on_report = self._on_change, self._wake.set
-        runner.step_calls.on_call = self._wake.set
+        runner.workers.step_calls.on_call = self._wake.set
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
@@ -373,7 +367,7 @@ class Session:
                 f"{address} belongs to cluster {welcome.cluster_id}, but this executor to {self._cluster_id};"
                 " join must list masters of one cluster only"
             )
-        self._runner.join_cluster(welcome)
+        self._job_data.join_cluster(welcome)
         is_new = not self._incarnation
         if is_new:
             log.info("executor_registered", address=address, incarnation=welcome.incarnation)
@@ -389,22 +383,20 @@ class Session:
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
         self._received_at = now()
-        self._runner.cluster = {
-            "TIFLOW_CLUSTER_ID": welcome.cluster_id,
-            "TIFLOW_MASTER_ADDRS": ",".join(welcome.masters or self._masters),
-        }
-        self._runner.members.masters.follow(address, self._masters)
+        self._context.cluster.id = welcome.cluster_id
+        self._context.cluster.masters = tuple(welcome.masters or self._masters)
+        self._context.masters.follow(address, self._masters)
         self._runner.members.resend_all()
-        self._runner.step_calls.resend_all()
+        self._runner.workers.step_calls.resend_all()
         if is_new:
             self._journal.begin(self._last_hello())
-        self._runner.set_final_report(
+        self._context.guardian.set_final_report(
             reporter.encode_report(
                 [address, *self._masters], self._last_hello(), self._journal.path, self._credentials
             )
         )
         log.info("session_opened", address=address, term=welcome.term, incarnation=welcome.incarnation)
-        self._runner.do(self._agent.forget(list(welcome.unknown), now()))
+        self._runner.perform(self._agent.forget(list(welcome.unknown), now()))
 
     # ---- messages to the leader
 
@@ -421,7 +413,7 @@ class Session:
         held_at = now() + HELD_BEATS * self._pace.interval_s  # the hello has them
         last_beat_at = float("-inf")
         sent_draining = False
-        members, steps, asked_at = self._runner.members, self._runner.step_calls, float("-inf")
+        members, steps, asked_at = self._runner.members, self._runner.workers.step_calls, float("-inf")
         while True:
             if self._agent.draining and not sent_draining:
                 sent_draining = True
@@ -435,7 +427,7 @@ class Session:
                 await self._send_heartbeat(stream)
             if now() >= kept_at:
                 kept_at = now() + KEPT_S
-                kept = await asyncio.to_thread(self._runner.kept_jobs)
+                kept = await asyncio.to_thread(self._job_data.job_uids)
                 if len(kept) > KEPT_MAX:  # at random, so that each job gets its turn
                     kept = Random().sample(kept, KEPT_MAX)
                 await stream.write(pb.ExecutorMessage(kept=pb.Kept(job_uids=kept)))
@@ -476,7 +468,8 @@ class Session:
         beat = pb.Heartbeat(seq=self._seq, unhealthy=self._agent.unhealthy, stuck=self._runner.stuck)
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = ceil(self._lease_left_s() * 1_000)
-        if preparing := self._runner.preparing():
+        preparing = self._runner.preparer.activities()
+        if preparing:
             beat.preparing.update(preparing)
         await stream.write(pb.ExecutorMessage(heartbeat=beat))
 
@@ -521,7 +514,7 @@ class Session:
                 if sent is not None:
                     self._sent = {seq: at for seq, at in self._sent.items() if seq > message.lease_grant.seq}
                     self._hold.CopyFrom(message.lease_grant.hold)
-                    self._runner.do(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
+                    self._runner.perform(self._agent.grant(sent + self._pace.take_grant(message.lease_grant), now()))
                     self._wake.set()  # the interval may have become shorter
                     self._compare_clock(message.lease_grant.wall_ms, sent)
                     self._gate.take_time(message.lease_grant.wall_ms)
@@ -533,16 +526,16 @@ class Session:
             case "revoke":
                 self._check_term(message.revoke.term)
                 why = message.revoke.reason or "canceled"
-                self._runner.do(self._agent.revoke(list(message.revoke.placements), now(), why))
+                self._runner.perform(self._agent.revoke(list(message.revoke.placements), now(), why))
                 for tasks in message.revoke.tasks:
                     indexes = [i for part in tasks.ranges for i in range(part.start, part.stop)]
-                    self._runner.do(self._agent.revoke_tasks(tasks.placement, indexes, now(), why))
+                    self._runner.perform(self._agent.revoke_tasks(tasks.placement, indexes, now(), why))
             case "blocked":
                 self._check_term(message.blocked.term)
                 blocked = [(task.placement, task.index) for task in message.blocked.tasks]
-                self._runner.do(self._agent.block(blocked, now()))
+                self._runner.perform(self._agent.block(blocked, now()))
             case "step_answer":
-                self._runner.step_calls.answer(message.step_answer)
+                self._runner.workers.step_calls.answer(message.step_answer)
             case "events_ack":
                 self._agent.acknowledge(message.events_ack.seq)
                 self._journal.trim(self._agent.outbox)
@@ -554,11 +547,11 @@ class Session:
                 with contextlib.suppress(errors.InvalidArgument):  # no such group can exist here
                     for group in message.deleted.groups:
                         check_id("group", group)
-                    self._runner.remove_jobs(list(message.deleted.job_uids), list(message.deleted.groups))
+                    self._job_data.remove(list(message.deleted.job_uids), list(message.deleted.groups))
             case "ended":
-                self._runner.end_jobs(list(message.ended.job_uids))
+                self._runner.workers.end_jobs(list(message.ended.job_uids))
             case "expired":
-                self._runner.do(self._agent.expire())
+                self._runner.perform(self._agent.expire())
                 raise _Disconnect("the leader ended this incarnation")
             case "redirect":
                 raise _Redirect(message.redirect.leader)

@@ -1,9 +1,9 @@
-"""The executor's store of blobs, and the step of `preparing` that fetches the attachments of tasks."""
+"""The executor's store of blobs, and the step of the preparation that fetches the attachments of tasks."""
 
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -14,12 +14,11 @@ from msgspec.structs import replace
 from tiflow.base import terminal
 from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, outputs
-from tiflow.exec.prepare.pipeline import doing
+from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.pages import Pages
 from tiflow.rpc import api
-from tiflow.rpc.masters import Masters
-from tiflow.rpc.to_peers import Channels
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, Key, ResultFile
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.items import check_values
@@ -35,22 +34,23 @@ ITEMS_BYTES_MAX = 64 << 20  #: of the commands of one assignment
 
 
 class Blobs:
-    """`assignments` returns those that have unfinished tasks. `holder.run` must be active."""
+    """The executor's part of the cluster's blob store. `holder.run` must be active."""
 
-    def __init__(
-        self,
-        uid: str,
-        name: str,
-        data_dir: str,
-        reserve_bytes: int,
-        masters: Masters,
-        channels: Channels,
-        assignments: Callable[[], Iterable[Assignment]],
-    ) -> None:
-        self._data_dir, self._masters, self._assignments = data_dir, masters, assignments
-        self.store = Store(f"executor {name}", BlobFiles(f"{layout.public_dir(data_dir)}/blobs", reserve_bytes))
+    def __init__(self, context: ExecutorContext) -> None:
+        config, masters = context.config, context.masters
+        self._data_dir = context.data_dir
+        self._agent = context.agent
+        self._masters = masters
+        files = BlobFiles(f"{layout.public_dir(context.data_dir)}/blobs", config.retention.disk_reserve.bytes)
+        self.store = Store(f"executor {config.name}", files)
         self.holder = Holder(
-            uid, self.store, channels, masters.call, lambda: masters.addresses, self._in_use, self._open_result
+            context.uid,
+            self.store,
+            context.channels,
+            masters.call,
+            lambda: masters.addresses,
+            self._in_use,
+            self._open_result,
         )
         self._fetching: dict[Key, asyncio.Event] = {}  #: set when the fetch has ended, in whatever way
         self._given_up: dict[Key, float] = {}  #: when; further tasks do not wait for these blobs
@@ -74,14 +74,14 @@ class Blobs:
         return grpc.method_handlers_generic_handler(api.STORE_SERVICE, handlers)
 
     def _in_use(self) -> set[Key]:
-        return {Key(task.project, one.blob) for task in self._assignments() for one in task.spec.attachments}
+        return {Key(task.project, one.blob) for task in self._agent.assignments() for one in task.spec.attachments}
 
     def _open_result(self, result: ResultFile) -> BinaryIO:
         path = layout.result_path(self._data_dir, result.job_uid, result.group, result.index, result.attempt)
         return outputs.open_kept(*os.path.split(path))
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """See `preparing.Step`."""
+        """See `step.py`."""
         if not (attachments := assignment.spec.attachments):
             return assignment
         keys = [Key(assignment.project, one.blob) for one in attachments]

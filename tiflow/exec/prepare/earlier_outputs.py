@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import grpc.aio
 
 from tiflow.errors import NotFound, Unavailable
-from tiflow.exec.prepare.pipeline import NotYet
+from tiflow.exec.prepare.step import NotYet
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET, read_error

@@ -1,4 +1,4 @@
-"""The step of `preparing` that lists the packs of an assignment, and fetches the outputs of earlier groups for it.
+"""The step of the preparation that lists the packs of an assignment, and fetches the outputs of earlier groups.
 
 These are kept in `public/outputs/<secret>/` while tasks need them. A start of the executor removes them all, so
 nothing incomplete is ever used.
@@ -18,11 +18,10 @@ from tiflow.base import terminal
 from tiflow.errors import NoSpace, NotFound, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.boxes.pool import REMOVER
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, unpacking
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.earlier_outputs import EarlierGroup, Lost, Output
-from tiflow.rpc.masters import Masters
-from tiflow.rpc.to_peers import Channels
 from tiflow.spec import packs
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import TASK_FILES_MAX, Command, OutputsOf
@@ -45,29 +44,23 @@ class _Download:
 
 
 class TaskFiles:
-    """`has_placement` tells whether a placement has unfinished tasks. `run` must be active."""
+    """`in_use` returns the assignments of all tasks and worker processes. `run` must be active."""
 
-    def __init__(
-        self,
-        data_dir: str,
-        reserve_bytes: int,
-        masters: Masters,
-        channels: Channels,
-        has_placement: Callable[[int], bool],
-    ) -> None:
-        self._root, self._reserve_bytes = f"{layout.public_dir(data_dir)}/outputs", reserve_bytes
-        self._masters, self._channels, self._has_placement = masters, channels, has_placement
+    def __init__(self, context: ExecutorContext, in_use: Callable[[], list[Assignment]]) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._in_use = in_use
+        self._root = f"{layout.public_dir(context.data_dir)}/outputs"
+        self._reserve_bytes = context.config.retention.disk_reserve.bytes
         self._groups: dict[tuple[str, int, str], EarlierGroup] = {}  #: by id and uid of the job, and name
         #: by group, its revision, where tasks start, and the tasks whose files it has (None: all)
         self._downloads: dict[tuple[EarlierGroup, int, str, range | None], _Download] = {}
         self._preparing = 0
         self._gone: dict[str, tuple[float, float]] = {}  #: by uid: when it was found gone first, and last
-        self.in_use: Callable[[], list[Assignment]] = list  #: returns the assignments of tasks and worker processes
-        self.has_free_slot: Callable[[], bool] = lambda: True
         remove_tree(self._root)
 
     async def prepare(self, assignment: Assignment) -> Assignment:
-        """See `preparing.Step`. The attachments must have been fetched."""
+        """See `step.py`. The attachments must have been fetched."""
         if (files := assignment.spec.files) is None:
             return assignment
         sent = (one for one in assignment.spec.attachments if one.role == "pack")
@@ -84,8 +77,8 @@ class TaskFiles:
         """Refuse tasks if not even one copy of what all of them get would fit. `unpacking` knows the exact size, and
         checks it again, but by then the attempt has begun."""
         group = assignment.job_uid, assignment.group
-        copies_now = isinstance(assignment.spec.work, Command) and self.has_free_slot()
-        if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self.in_use()):
+        copies_now = isinstance(assignment.spec.work, Command) and self._agent.busy_slots < self._agent.slots
+        if not copies_now and any(one.packs and (one.job_uid, one.group) == group for one in self._in_use()):
             return  # they may get a copy that exists, or its space
         needed = sum(
             one.blob.size_bytes for one in assignment.spec.attachments if one.role == "pack" and not one.stop
@@ -99,7 +92,7 @@ class TaskFiles:
             await asyncio.sleep(SWEEP_S)
             for key, download in list(self._downloads.items()):
                 assert download.task is not None
-                download.placements = set(filter(self._has_placement, download.placements))
+                download.placements = set(filter(self._agent.has, download.placements))
                 if download.placements:
                     download.used_s = time.monotonic()
                 elif key[3] or not download.task.done() or time.monotonic() - download.used_s > IDLE_S_MAX:
@@ -116,7 +109,7 @@ class TaskFiles:
 
     async def _outputs_of(self, source: OutputsOf, assignment: Assignment) -> Pack:
         key = assignment.job_id, assignment.job_uid, source.group
-        group = self._groups.setdefault(key, EarlierGroup(*key[1:], self._masters, self._channels))
+        group = self._groups.setdefault(key, EarlierGroup(*key[1:], self._context.masters, self._context.channels))
         what, until_s = f"the output files of group {source.group}", None
         while True:
             try:

@@ -8,7 +8,6 @@ from msgspec import Raw, msgpack
 from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.outbox import Batch, Report
-from tiflow.exec.prepare.pipeline import needs_preparation
 from tiflow.exec.reports.secret_files import read_files
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import GroupSpec
@@ -50,7 +49,7 @@ def assignment(message: pb.Assignment, secret_files: Sequence[str] = ()) -> Assi
         if spec.secrets
         else {},
         project=message.project,
-        is_ready=not needs_preparation(spec),
+        is_ready=not _needs_preparation(spec),
     )
 
 
@@ -73,3 +72,7 @@ def event(report: Report) -> pb.TaskEvent:
         cpu_us=report.cpu_us,
         memory_bytes=report.memory_bytes,
     )
+
+
+def _needs_preparation(spec: GroupSpec) -> bool:
+    return bool(spec.attachments) or spec.files is not None or spec.packages is not None

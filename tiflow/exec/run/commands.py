@@ -1,29 +1,30 @@
-"""The I/O of a command in a slot: its output, result and files."""
+"""The driver of commands. The exit code is the outcome of a task, and stdout may be its result."""
 
 import asyncio
 import codecs
 import contextlib
-import errno
-import fcntl
 import os
 import struct
 import tempfile
 
 from msgspec import msgpack
 
-from tiflow.exec.agent.actions import Run
-from tiflow.exec.agent.mask import Mask
-from tiflow.exec.boxes.pool import Boxes
-from tiflow.exec.data import keeping, layout, logs
-from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.agent.actions import Action, Run
+from tiflow.exec.boxes.pool import clear
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import keeping, layout
 from tiflow.exec.data.results import Keeper, ResultTooLarge
 from tiflow.exec.linux import task_user
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.procs import now
+from tiflow.exec.run.programs import Outcome, ProgramDriver, ProgramProcess
+from tiflow.exec.worker import task_paths
 from tiflow.spec import placeholders
+from tiflow.spec.failures import cut
 from tiflow.spec.items import item_text
 from tiflow.spec.model import Command, Result
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
-_PIPE_BYTES = 1 << 16
 _IN_MEMORY_BYTES = 1 << 20  #: a larger result is buffered in a file
 _HEADER = struct.Struct(">BI")
 _TEXT, _BYTES = 0xDB, 0xC6  #: msgpack types str 32 and bin 32
@@ -81,119 +82,101 @@ class StdoutResult:
         self._file.close()
 
 
-class CommandSlot:
-    """A command with its working directory and the pipes of its output."""
+class CommandProcess(ProgramProcess):
+    """A command, whose stdout is also kept as its result if `has_result` is set."""
 
-    def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
-        self.token = token
-        self.run = run
-        self.started = started  #: s, CLOCK_BOOTTIME
-        self.box = boxes.take(token, run.assignment.gid)
-        self.box.write_token(run)
-        self.work_dir = self.box.work_dir
-        self._boxes = boxes
-        self.stdout_result: StdoutResult | None = None  #: None: stdout is not the result
-        self.last_line = LastLine()
-        self._masks: dict[int, Mask] = {}  #: by descriptor of the read end
-        self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
-        self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
-        self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
-        assignment = run.assignment
-        self.has_room = False  # then the command fails to start, with an error message
-        with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
-            os.mkdir(self.work_dir)
-            self.has_room = True
-        data_dir = layout.data_dir_of(self.box.path)
-        log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
-        for stream in logs.STREAMS:
-            path = logs.log_path(
-                data_dir, assignment.job_uid, assignment.group, run.start, assignment.attempt, stream
-            )
-            read_end, write_end = os.pipe2(os.O_CLOEXEC)
-            os.set_blocking(read_end, False)
-            self._pipes[read_end] = logs.BoundedLog(path, log_bytes_max)
-            self._logs.append(self._pipes[read_end])
-            self._masks[read_end] = assignment.mask()
-            self.child_fds.append(write_end)
-            asyncio.get_running_loop().add_reader(read_end, self._copy, read_end)
-
-    @property
-    def start_dir(self) -> str:
-        """The part of its own directory in which the command starts."""
-        start = self.run.assignment.start_in_copy
-        return f"{self.work_dir}/{start}" if start else self.work_dir
-
-    def packs(self) -> tuple[list[str], int, str, int, bool] | None:
-        """Return the arguments of `unpacking.unpack_for_command`; None: the command gets no files."""
-        task, index = self.run.assignment, self.run.start
-        if not task.packs:
-            return None
-        paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
-        return paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs)
-
-    def close_child_fds(self) -> None:
-        """Close the descriptors that the guardian has received."""
-        for fd in self.child_fds:
-            os.close(fd)
-
-    def note(self, text: str) -> None:
-        """Add a line to the stderr log."""
-        self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
+    def __init__(self, context: ExecutorContext, token: str, run: Run, *, has_result: bool = False) -> None:
+        super().__init__(context, token, run)
+        self._stdout_result: StdoutResult | None = None
+        if has_result:
+            self._stdout_result = StdoutResult(context.settings.result_bytes_max, layout.boxes_dir(context.data_dir))
 
     async def keep(self, keeper: Keeper) -> Result | None:
-        """Store the result of a command that has succeeded, and return it; None: it has none. Raises ResultTooLarge,
+        """Store and return the result of a command that has succeeded, if it has one. Raises ResultTooLarge,
         OSError."""
-        run, assignment = self.run, self.run.assignment
-        if self.stdout_result is not None:
-            return await asyncio.to_thread(self.stdout_result.keep, keeper, keeping.task_of(run, run.start))
-        return NOTHING if assignment.spec.outputs else None
+        run = self.run
+        if self._stdout_result is not None:
+            return await asyncio.to_thread(self._stdout_result.keep, keeper, keeping.task_of(run, run.start))
+        return NOTHING if run.assignment.spec.outputs else None
 
     def close(self, *, may_run: bool = False) -> None:
-        self.read_remaining()
-        for log in self._logs:
-            log.close()
-        if self.stdout_result is not None:
-            self.stdout_result.close()
-        self._boxes.release(self.box, may_run=may_run)
+        super().close(may_run=may_run)
+        if self._stdout_result is not None:
+            self._stdout_result.close()
 
-    def read_remaining(self) -> None:
-        """Read the remaining output and close the pipes. At most the capacity of a pipe is read, because a daemon
-        that the command has started may still write."""
-        for fd in self._pipes:
-            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
-            while left > 0 and (size := self._copy(fd)):
-                left -= size
-            self._log(fd, self._masks[fd].flush())
-            asyncio.get_running_loop().remove_reader(fd)
-            os.close(fd)
-        self._pipes.clear()
+    def _on_stdout(self, data: bytes) -> None:
+        if self._stdout_result is not None:
+            self._stdout_result.write(data)
 
-    def has_left_files(self) -> bool:
-        """Return whether the working directory has files; otherwise remove it."""
+
+class CommandDriver(ProgramDriver[CommandProcess]):
+    def start(self, run: Run) -> list[Action]:
+        assignment, spec = run.assignment, run.assignment.spec
+        assert isinstance(spec.work, Command)
         try:
-            os.rmdir(self.work_dir)
-        except OSError as error:
-            return error.errno == errno.ENOTEMPTY
-        return False
+            argv, own_env, cwd = expand_command(run)
+        except CannotStart as error:
+            return self._agent.command_ended(run.slot, run.number, 127, str(error), True, 0, now())
+        command = CommandProcess(self._context, self._new_token("c"), run, has_result=bool(spec.work.result))
+        env = self._environment(command, own_env)
+        env |= task_paths.completed(spec, command.work_dir, env, assignment.variables)
+        if cwd:
+            cwd = os.path.join(spec.directory or command.start_dir, cwd)  # an item may be a relative path
+            if assignment.start_in_copy is not None and argv[0].startswith("./"):
+                argv[0] = f"{command.start_dir}/{argv[0]}"
+        task = None
+        if not (spec.work.result or spec.outputs):  # the exit code is the whole outcome
+            task = (assignment.placement, run.start)
+        self._launch(command, argv, env, cwd=cwd, grace_ms=spec.grace_ms, task=task)
+        return []
 
-    def _copy(self, fd: int) -> int:
-        """Copy available output to the log. Return the number of bytes."""
+    async def _finish(self, command: CommandProcess, message: Message, kill_reason: str) -> None:
+        ended = now()
+        outcome = self._outcome(message, kill_reason)
+        if not command.has_room:
+            outcome.final = False  # another executor may have space
+        if kill_reason:
+            await asyncio.to_thread(clear, command.work_dir)  # its files are not kept
+        if kill_reason or "error" in message:
+            command.note(f"tiflow: {outcome.error}")
+        if "cut" in message:
+            command.note(
+                "tiflow: background processes of this command were killed, and their output may be incomplete;"
+                " wait for them, end them, or change `grace`"
+            )
+        await self._store_outputs(command, outcome)
+        if not self._is_current(command):
+            return
+        self._close(command)
+        self._context.guardian.release_child(command.token)
+        if outcome.error:
+            self._log_failure(command.run, outcome.error)
+        _explain(command, outcome)
+        self._report(command, outcome, ended)
+
+    async def _store_outputs(self, command: CommandProcess, outcome: Outcome) -> None:
+        """Store the output files and the result. If that is not possible, the task fails."""
+        run = command.run
         try:
-            data = os.read(fd, _PIPE_BYTES)
-        except BlockingIOError:
-            return 0
-        if not data:
-            asyncio.get_running_loop().remove_reader(fd)
-            return 0
-        self._log(fd, self._masks[fd].feed(data))
-        if self.stdout_result is not None and self._pipes[fd] is self._logs[0]:
-            self.stdout_result.write(data)
-        return len(data)
+            command.read_remaining()
+            if run.assignment.spec.outputs or command.has_left_files():
+                await self._outputs.collect(run, run.start, command.box, command.note)
+            if not outcome.error and self._is_current(command):
+                outcome.result = await command.keep(self._context.settings.keeper(command.box.path))
+        except (ResultTooLarge, OSError) as problem:
+            command.note(f"tiflow: {problem}")
+            outcome.error = outcome.error or cut(str(problem))
+            outcome.final = outcome.final or isinstance(problem, ResultTooLarge)
 
-    def _log(self, fd: int, data: bytes) -> None:
-        self._pipes[fd].write(data)
-        if self._pipes[fd] is self._logs[1]:
-            self.last_line.write(data)
+
+def _explain(command: CommandProcess, outcome: Outcome) -> None:
+    """Add the last line of stderr to the outcome of a failed command, and how its sandbox may have caused it."""
+    directory = command.run.assignment.spec.directory
+    last_line = command.last_line.text() if outcome.exit_code else ""
+    if last_line:
+        outcome.last_line = command.box.explain(last_line, directory)
+    elif outcome.error:
+        outcome.error = cut(command.box.explain(outcome.error, directory))
 
 
 class CannotStart(Exception):

@@ -8,7 +8,7 @@ one: the agent adds the name and attempt from the leader's assignment.
 import asyncio
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import grpc
@@ -17,11 +17,10 @@ from msgspec import Struct
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
 from tiflow.exec.agent.actions import Run
-from tiflow.exec.boxes.pool import Boxes
-from tiflow.exec.data.results import Keeper
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux import procs
-from tiflow.exec.run.commands import CommandSlot
 from tiflow.exec.run.liveness import Liveness
+from tiflow.exec.run.programs import ProgramProcess
 from tiflow.exec.worker import member_protocol
 from tiflow.exec.worker.member_protocol import Link
 from tiflow.framework.port import (
@@ -44,9 +43,7 @@ from tiflow.framework.types import preset_entries
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import TICKET, address_of
-from tiflow.rpc.masters import Masters
 from tiflow.rpc.status import from_rpc_error
-from tiflow.rpc.to_peers import Channels
 from tiflow.spec.model import TASKS_PER_JOB_MAX, Framework
 
 DELIVER_S = 30.0  #: time that another member gets to handle messages or a request
@@ -58,11 +55,11 @@ Key: TypeAlias = tuple[int, str, int]  #: job uid, group, index
 log = structlog.get_logger()
 
 
-class MemberSlot(CommandSlot):
+class MemberProcess(ProgramProcess):
     """The process of a member, the pipes of its output, and the socket between member and agent."""
 
-    def __init__(self, token: str, run: Run, started: float, boxes: Boxes, log_bytes_max: int) -> None:
-        super().__init__(token, run, started, boxes, log_bytes_max)
+    def __init__(self, context: ExecutorContext, token: str, run: Run) -> None:
+        super().__init__(context, token, run)
         self.sock, member_end = procs.socket_to_task()
         self.child_fds.append(member_end.detach())
         self.link: Link | None = None
@@ -112,18 +109,15 @@ class _Reported(Struct):
 
 
 class Members:
-    """The members on this executor. `entries`: `module:Class` of configured job types. `on_report` is called when
-    there are new reports to send."""
+    """The members on this executor. `on_report` is called when there are new reports to send."""
 
-    def __init__(
-        self, keeper: Callable[[str], Keeper], entries: Mapping[str, str], masters: Masters, channels: Channels
-    ) -> None:
-        self.masters = masters
+    def __init__(self, context: ExecutorContext) -> None:
         self.on_report: Callable[[], None] = lambda: None
-        self._keeper = keeper
-        self._entries = preset_entries(entries)
-        self._channels = channels
-        self._here: dict[Key, MemberSlot] = {}
+        self._context = context
+        self._masters = context.masters
+        self._channels = context.channels
+        self._entries = preset_entries(context.config.job_types)  #: `module:Class` by the name of the job type
+        self._here: dict[Key, MemberProcess] = {}
         self._tables: dict[int, dict[str, WorkerRow]] = {}  #: placement of a job master → its workers, by name
         self._partial: dict[int, set[str]] = {}  #: placements whose table arrives in parts → the names so far
         self._waiting: dict[int, asyncio.Future[None]] = {}  #: placements of job masters that wait for their table
@@ -132,99 +126,101 @@ class Members:
 
     # ---- life cycle of a member
 
-    def begin(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+    def begin(self, member: MemberProcess) -> None:
         """Serve and watch a member whose process was started."""
-        self._here[slot.key] = slot
-        slot.serving = asyncio.create_task(self._serve(slot))
-        slot.watching = asyncio.create_task(self._watch(slot, send_signal))
+        self._here[member.key] = member
+        member.serving = self._context.tasks.spawn(self._serve(member))
+        member.watching = self._context.tasks.spawn(self._watch(member))
 
-    async def _watch(self, slot: MemberSlot, send_signal: Callable[[int], None]) -> None:
+    async def _watch(self, member: MemberProcess) -> None:
         """Report a member that is stuck, and then kill it."""
-        liveness, reported = slot.liveness, ""
+        liveness, reported = member.liveness, ""
         while not liveness.expired:
             await asyncio.sleep(member_protocol.HEARTBEAT_S)
-            if self._here.get(slot.key) is not slot:
+            if self._here.get(member.key) is not member:
                 return
             liveness.tick()
             if liveness.stuck and not reported:
-                log.warning("member_stuck", job=slot.run.assignment.job_id, member=slot.key[1], reason=liveness.stuck)
-                slot.note(f"tiflow: {liveness.stuck}")
-                send_signal(member_protocol.PRINT_STACKS)
+                log.warning(
+                    "member_stuck", job=member.run.assignment.job_id, member=member.key[1], reason=liveness.stuck
+                )
+                member.note(f"tiflow: {liveness.stuck}")
+                self._context.guardian.signal(member.token, member_protocol.PRINT_STACKS)
             if liveness.stuck != reported:
-                self._next_report(slot).message.stuck = reported = liveness.stuck
-        slot.end = slot.end or member_protocol.End(error=liveness.stuck)
-        send_signal(signal.SIGKILL)
+                self._next_report(member).message.stuck = reported = liveness.stuck
+        member.end = member.end or member_protocol.End(error=liveness.stuck)
+        self._context.guardian.signal(member.token, signal.SIGKILL)
 
-    def stop(self, slot: MemberSlot, reason: str) -> None:
-        slot.stopping = reason
-        if slot.link is not None:
-            slot.link.tell(member_protocol.Stop(reason))
+    def stop(self, member: MemberProcess, reason: str) -> None:
+        member.stopping = reason
+        if member.link is not None:
+            member.link.tell(member_protocol.Stop(reason))
 
-    async def ended(self, slot: MemberSlot) -> None:
+    async def ended(self, member: MemberProcess) -> None:
         """Wait until all messages of an exited member are handled, and forget it."""
-        if slot.serving is not None:
-            await asyncio.wait([slot.serving], timeout=1.0)
-        self.forget(slot)
+        if member.serving is not None:
+            await asyncio.wait([member.serving], timeout=1.0)
+        self.forget(member)
 
-    def forget(self, slot: MemberSlot) -> None:
-        if self._here.get(slot.key) is slot:
-            del self._here[slot.key]
-        placement = slot.run.assignment.placement
-        self._reports.pop((placement, slot.run.start), None)
+    def forget(self, member: MemberProcess) -> None:
+        if self._here.get(member.key) is member:
+            del self._here[member.key]
+        placement = member.run.assignment.placement
+        self._reports.pop((placement, member.run.start), None)
         self._tables.pop(placement, None)
         self._waiting.pop(placement, None)
         self._partial.pop(placement, None)
 
-    async def _serve(self, slot: MemberSlot) -> None:
+    async def _serve(self, member: MemberProcess) -> None:
         async def on_ask(what: member_protocol.Question) -> member_protocol.Answer:
-            return await self._answer(slot, what)
+            return await self._answer(member, what)
 
         def on_note(note: member_protocol.Note) -> None:
             match note:
                 case member_protocol.Reported(report):
-                    self._take_report(slot, report)
+                    self._take_report(member, report)
                 case member_protocol.Heartbeat(timeout_s):
-                    slot.liveness.beat(timeout_s)
+                    member.liveness.beat(timeout_s)
                 case member_protocol.Stuck(reason):
-                    slot.liveness.give_up(reason)
+                    member.liveness.give_up(reason)
                 case member_protocol.End():
-                    slot.end = note
-                    if not slot.stopping:  # otherwise its threads have the grace period
-                        slot.liveness.give_up("")  # a thread that hangs would keep the process alive
+                    member.end = note
+                    if not member.stopping:  # otherwise its threads have the grace period
+                        member.liveness.give_up("")  # a thread that hangs would keep the process alive
 
-        opened = await Link.open(slot.sock, on_ask, on_note, member_protocol.VALUES_MAX)
-        rows = await self._rows_for(slot) if slot.is_master else None
-        slot.link = opened
-        for note in member_protocol.in_frames(self._begin(slot, rows)):
+        opened = await Link.open(member.sock, on_ask, on_note, member_protocol.VALUES_MAX)
+        rows = await self._rows_for(member) if member.is_master else None
+        member.link = opened
+        for note in member_protocol.in_frames(self._begin(member, rows)):
             opened.tell(note)
-        if slot.stopping:
-            opened.tell(member_protocol.Stop(slot.stopping))
+        if member.stopping:
+            opened.tell(member_protocol.Stop(member.stopping))
         await opened.run()
 
-    def _begin(self, slot: MemberSlot, rows: tuple[WorkerRow, ...] | None) -> member_protocol.Begin:
-        assignment, work = slot.run.assignment, slot.work
+    def _begin(self, member: MemberProcess, rows: tuple[WorkerRow, ...] | None) -> member_protocol.Begin:
+        assignment, work = member.run.assignment, member.work
         return member_protocol.Begin(
             about=About(
                 job_id=assignment.job_id,
                 job_uid=assignment.job_uid,
                 type=work.type,
                 kind=work.kind,
-                name=slot.name,
+                name=member.name,
                 attempt=assignment.attempt,
-                config=bytes(slot.run.items[0]) if slot.run.items else work.config,
+                config=bytes(member.run.items[0]) if member.run.items else work.config,
                 path=work.path,
                 retry=assignment.spec.retry,
             ),
             group=assignment.group,
-            index=slot.run.start,
+            index=member.run.start,
             entry=self._entries.get(work.type, ""),
-            keeper=self._keeper(slot.box.path),
+            keeper=self._context.settings.keeper(member.box.path),
             rows=rows,
         )
 
-    async def _rows_for(self, slot: MemberSlot) -> tuple[WorkerRow, ...]:
+    async def _rows_for(self, member: MemberProcess) -> tuple[WorkerRow, ...]:
         """Return all workers of a job master. Waits until the leader has sent them."""
-        placement = slot.run.assignment.placement
+        placement = member.run.assignment.placement
         if placement not in self._tables or placement in self._partial:
             complete = self._waiting[placement] = asyncio.get_running_loop().create_future()
             await complete
@@ -234,13 +230,14 @@ class Members:
 
     def take_rows(self, members: pb.Members) -> None:
         """Update the states of the workers of a job master that was placed here."""
-        rows = {member.name: _row(member) for member in members.members}
+        rows = {one.name: _row(one) for one in members.members}
         placement = members.placement
         if members.whole:
             self._tables.setdefault(placement, {})
             self._partial[placement] = set()
             self._limit_tables()
-        if (table := self._tables.get(placement)) is None:
+        table = self._tables.get(placement)
+        if table is None:
             return
         table |= rows
         removed: tuple[str, ...] = ()
@@ -256,14 +253,16 @@ class Members:
                 if not complete.done():
                     complete.set_result(None)
             return
-        slot = next((slot for slot in self._here.values() if slot.run.assignment.placement == placement), None)
-        if slot is not None and slot.link is not None:
-            slot.link.tell(member_protocol.Rows(tuple(rows.values()), removed))
+        member = next(
+            (member for member in self._here.values() if member.run.assignment.placement == placement), None
+        )
+        if member is not None and member.link is not None:
+            member.link.tell(member_protocol.Rows(tuple(rows.values()), removed))
 
     def _limit_tables(self) -> None:
         """Drop the oldest table of a job master that never started."""
         if len(self._tables) > TABLES_MAX + len(self._here):
-            running = {slot.run.assignment.placement for slot in self._here.values()}
+            running = {member.run.assignment.placement for member in self._here.values()}
             oldest = next(placement for placement in self._tables if placement not in running)
             del self._tables[oldest]
             self._partial.pop(oldest, None)
@@ -285,10 +284,10 @@ class Members:
     def has_unsent(self) -> bool:
         return bool(self._unsent)
 
-    def _take_report(self, slot: MemberSlot, report: Report) -> None:
+    def _take_report(self, member: MemberProcess, report: Report) -> None:
         if len(report.status) > STATUS_BYTES_MAX or len(report.samples) > SAMPLES_MAX:
             return  # `tiflow.framework` has already rejected it with an error; this is a bypass
-        reported = self._next_report(slot)
+        reported = self._next_report(member)
         if report.status:
             reported.message.status, reported.status_at_s = report.status, time.monotonic()
         del reported.message.samples[:]
@@ -296,54 +295,54 @@ class Members:
             if not metric_error(one.name, one.labels, one.kind):  # a message that is too large would end the session
                 reported.message.samples.add(name=one.name, value=one.value, labels=one.labels, kind=one.kind)
 
-    def _next_report(self, slot: MemberSlot) -> _Reported:
+    def _next_report(self, member: MemberProcess) -> _Reported:
         """Return the report about a member, which is sent after the caller has changed it."""
-        placement, index = key = (slot.run.assignment.placement, slot.run.start)
+        placement, index = key = (member.run.assignment.placement, member.run.start)
         self._unsent[key] = self._reports.setdefault(key, _Reported(pb.Report(placement=placement, index=index)))
         self.on_report()
         return self._reports[key]
 
     # ---- questions of members
 
-    async def _answer(self, slot: MemberSlot, what: member_protocol.Question) -> member_protocol.Answer:
-        uid, attempt = slot.run.assignment.job_uid, slot.run.assignment.attempt
+    async def _answer(self, member: MemberProcess, what: member_protocol.Question) -> member_protocol.Answer:
+        uid, attempt = member.run.assignment.job_uid, member.run.assignment.attempt
         match what:
-            case member_protocol.StartWorker(worker, number) if slot.is_master:
-                await self.masters.call(api.StartWorkers(uid, attempt, worker, number, number))
-            case member_protocol.StopWorker(name, number, remove) if slot.is_master:
+            case member_protocol.StartWorker(worker, number) if member.is_master:
+                await self._masters.call(api.StartWorkers(uid, attempt, worker, number, number))
+            case member_protocol.StopWorker(name, number, remove) if member.is_master:
                 group, every = place_of(name)[0], (0, TASKS_PER_JOB_MAX)
-                await self.masters.call(api.StopWorkers(uid, attempt, group, *every, remove, number, number))
+                await self._masters.call(api.StopWorkers(uid, attempt, group, *every, remove, number, number))
             case member_protocol.Get(key):
-                found = await self.masters.call(api.GetCheckpoint(holder=_holder(slot), key=key))
+                found = await self._masters.call(api.GetCheckpoint(holder=_holder(member), key=key))
                 return found.value if found is not None else None
             case member_protocol.Put(key, None):
-                await self.masters.call(api.DeleteCheckpoint(holder=_holder(slot), key=key))
+                await self._masters.call(api.DeleteCheckpoint(holder=_holder(member), key=key))
             case member_protocol.Put(key, bytes() as value):
-                await self.masters.call(api.PutCheckpoint(holder=_holder(slot), key=key, value=value))
+                await self._masters.call(api.PutCheckpoint(holder=_holder(member), key=key, value=value))
             case member_protocol.Keys(prefix):
-                return await self._keys(slot, prefix)
+                return await self._keys(member, prefix)
             case member_protocol.Deliver(envelope):
-                await self._deliver(slot, envelope)
+                await self._deliver(member, envelope)
             case member_protocol.Call(to, request):
-                return await self._call(slot, to, request)
+                return await self._call(member, to, request)
         return None
 
-    async def _keys(self, slot: MemberSlot, prefix: str) -> list[str]:
+    async def _keys(self, member: MemberProcess, prefix: str) -> list[str]:
         keys: list[str] = []
         while True:
             after = keys[-1] if keys else ""
-            request = api.ListCheckpoints(holder=_holder(slot), prefix=prefix, after=after, limit=KEYS_PAGE)
-            page = await self.masters.call(request)
+            request = api.ListCheckpoints(holder=_holder(member), prefix=prefix, after=after, limit=KEYS_PAGE)
+            page = await self._masters.call(request)
             keys += [one.key for one in page]
             if len(page) < KEYS_PAGE:
                 return keys
 
-    async def _deliver(self, slot: MemberSlot, envelope: Envelope) -> None:
-        key = _key(slot, envelope.to)
+    async def _deliver(self, member: MemberProcess, envelope: Envelope) -> None:
+        key = _key(member, envelope.to)
         request = pb.DeliverRequest(
             job_uid=key[0],
-            sender=slot.name,
-            attempt=slot.run.assignment.attempt,
+            sender=member.name,
+            attempt=member.run.assignment.attempt,
             to=envelope.to,
             first=envelope.first,
             messages=envelope.messages,
@@ -351,37 +350,39 @@ class Members:
         if key in self._here:
             await self.deliver(request)
             return
-        await self._ask(slot, key, "Deliver", request)
+        await self._ask(member, key, "Deliver", request)
 
-    async def _call(self, slot: MemberSlot, to: str, request: Request) -> Response:
-        key = _key(slot, to)
+    async def _call(self, member: MemberProcess, to: str, request: Request) -> Response:
+        key = _key(member, to)
         asking = ask_request(key[0], to, request)
-        return response_of(
-            await (self.ask(asking) if key in self._here else self._ask(slot, key, "AskMember", asking))
-        )
+        if key in self._here:
+            return response_of(await self.ask(asking))
+        return response_of(await self._ask(member, key, "AskMember", asking))
 
-    async def _ask(self, slot: MemberSlot, key: Key, method: str, request: Any) -> Any:
+    async def _ask(self, member: MemberProcess, key: Key, method: str, request: Any) -> Any:
         """Call the executor of another member."""
-        is_known = key in slot.routes
-        address, ticket = slot.routes[key] = slot.routes.get(key) or await self._find(slot, key)
+        is_known = key in member.routes
+        address, ticket = member.routes[key] = member.routes.get(key) or await self._find(member, key)
         try:
             call = getattr(self._channels.executor(address), method)
             return await call(request, timeout=DELIVER_S, metadata=((TICKET, ticket),))
         except grpc.RpcError as failure:
             error = from_rpc_error(failure, write=True)
-        slot.routes.pop(key, None)  # the member may have moved, or the ticket has ended
+        member.routes.pop(key, None)  # the member may have moved, or the ticket has ended
         if is_known and isinstance(error, Unauthenticated):
-            return await self._ask(slot, key, method, request)
-        raise Unavailable(str(error)) if isinstance(error, NotFound | Unauthenticated) else error
+            return await self._ask(member, key, method, request)
+        if isinstance(error, NotFound | Unauthenticated):
+            raise Unavailable(str(error))
+        raise error
 
-    async def _find(self, slot: MemberSlot, key: Key) -> tuple[str, bytes]:
+    async def _find(self, member: MemberProcess, key: Key) -> tuple[str, bytes]:
         """Return the address of a member's executor, and a ticket. Raises NotFound if the member has ended or does
         not exist, Unavailable if it is waiting for an executor."""
         _, group, index = key
         try:
-            return await self.masters.call(api.FindMember(_holder(slot), group, index))
+            return await self._masters.call(api.FindMember(_holder(member), group, index))
         except FailedPrecondition:  # the leader has an older release
-            tasks = await self.masters.call(api.ListTasks(slot.run.assignment.job_id, group, index, 1))
+            tasks = await self._masters.call(api.ListTasks(member.run.assignment.job_id, group, index, 1))
             return address_of(group, tasks), b""
 
     # ---- requests of other executors and of masters to members here
@@ -407,11 +408,11 @@ class Members:
             group, index = place_of(name)
         except ValueError as error:
             raise InvalidArgument(f"to: {error}") from None
-        slot = self._here.get((job_uid, group, index))
-        if slot is None or slot.link is None:
-            member = f"worker {name}" if name else "the job master"
-            raise Unavailable(f"{member} of the job with uid {job_uid} is not running on this executor")
-        return slot.link
+        member = self._here.get((job_uid, group, index))
+        if member is None or member.link is None:
+            whom = f"worker {name}" if name else "the job master"
+            raise Unavailable(f"{whom} of the job with uid {job_uid} is not running on this executor")
+        return member.link
 
 
 def ask_request(job_uid: int, to: str, request: Request) -> pb.AskMemberRequest:
@@ -430,16 +431,16 @@ def response_of(reply: pb.AskMemberReply) -> Response:
     return Response(reply.status, dict(reply.headers), reply.body)
 
 
-def _key(slot: MemberSlot, name: str) -> Key:
+def _key(member: MemberProcess, name: str) -> Key:
     try:
-        return (slot.run.assignment.job_uid, *place_of(name))
+        return (member.run.assignment.job_uid, *place_of(name))
     except ValueError as error:
         raise InvalidArgument(str(error)) from None
 
 
-def _holder(slot: MemberSlot) -> api.Holder:
-    assignment = slot.run.assignment
-    name = MASTER if slot.is_master else f"{assignment.group}/{slot.run.start}"
+def _holder(member: MemberProcess) -> api.Holder:
+    assignment = member.run.assignment
+    name = MASTER if member.is_master else f"{assignment.group}/{member.run.start}"
     return api.Holder(job_id=assignment.job_id, uid=assignment.job_uid, name=name, attempt=assignment.attempt)
 
 

@@ -16,14 +16,14 @@ import threading
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Annotated, Any, Never, TypeAlias
+from typing import Any, Never
 
-from msgspec import Meta, Struct, convert, msgpack
+from msgspec import Struct, convert, msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import TaskStopped
 from tiflow.exec.data import layout, outputs
-from tiflow.exec.data.results import Keeper, ResultTooLarge
+from tiflow.exec.data.results import End, Keeper, ResultTooLarge
 from tiflow.exec.linux import procs
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker import env_entry, functions, task_paths, unfinished
@@ -36,7 +36,6 @@ from tiflow.spec.model import (
     ERROR_CHARS_MAX,
     RESULT_INLINE_BYTES_MAX,
     Call,
-    ErrorText,
     GroupSpec,
     Limits,
     Python,
@@ -68,9 +67,6 @@ LENGTH = struct.Struct("<I")
 ASK = b"?"  #: comes before the length of a request
 
 
-Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
-
-
 class Settings(Struct, frozen=True):
     """Settings of a worker process."""
 
@@ -95,19 +91,6 @@ class Settings(Struct, frozen=True):
 
     def keeper(self, box: str) -> Keeper:
         return Keeper(box, self.result_bytes_max, self.results_url)
-
-
-class End(Struct, array_like=True, frozen=True):
-    """The outcome of one task. The Ends of a batch are in the order of its tasks."""
-
-    result: Result | None  #: None: the task failed or was stopped
-    run_us: Count
-    error: ErrorText = ""
-    final: bool = False
-    stopped: bool = False  #: whether the agent stopped the task
-    cpu_us: Count = 0  #: CPU time of all tasks since the last End with a value; 0: included in a later End
-    memory_bytes: Count = 0  #: peak memory in the batch so far; 0: included in a later End
-    leaves: bool = False  #: whether a durable job has stopped itself, see `Worker.leave`
 
 
 _ARRAY = struct.Struct(">BI")  #: header of an array in msgpack

@@ -22,20 +22,17 @@ from msgspec.structs import replace
 
 from tiflow.base.files import sync_directory
 from tiflow.base.values import show_bytes
-from tiflow.config.executor import ExecutorConfig
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
-from tiflow.exec.boxes import attempt_limits
-from tiflow.exec.boxes.guardian_client import GuardianClient
-from tiflow.exec.boxes.pool import REMOVER, Box, Boxes
+from tiflow.exec.boxes.pool import REMOVER, Box
+from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import disk, layout
 from tiflow.exec.linux.trees import remove_tree
 from tiflow.exec.prepare.envs import trees
 from tiflow.exec.prepare.envs.build import Build, failure
 from tiflow.exec.prepare.envs.index import Index
-from tiflow.exec.prepare.pipeline import doing
+from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker import env_entry
-from tiflow.exec.worker.main import Settings
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Command, Packages
 from tiflow.spec.packages import BUILDING, describe, files_of
@@ -56,14 +53,18 @@ class _Built(NamedTuple):
 
 
 class Environments:
-    """`prepare` is a step of `preparing`. `in_use` must return the assignments of all tasks and worker processes."""
+    """`prepare` is a step of the preparation. `in_use` returns the assignments of all tasks and worker processes."""
 
-    def __init__(self, config: ExecutorConfig, settings: Settings, guardian: GuardianClient, boxes: Boxes) -> None:
-        self.in_use: Callable[[], Iterable[Assignment]] = tuple
-        self._config, self._variables, self._guardian, self._boxes = config, settings.env, guardian, boxes
-        self._data_dir = settings.data_dir
-        self._directory = f"{layout.public_dir(settings.data_dir)}/envs"
-        self._index = Index(config.packages, os.environ)
+    def __init__(self, context: ExecutorContext, in_use: Callable[[], Iterable[Assignment]]) -> None:
+        self._in_use = in_use
+        self._config = context.config
+        self._variables = context.settings.env
+        self._guardian = context.guardian
+        self._boxes = context.boxes
+        self._tasks = context.tasks
+        self._data_dir = context.data_dir
+        self._directory = f"{layout.public_dir(context.data_dir)}/envs"
+        self._index = Index(context.config.packages, os.environ)
         self._built: dict[str, _Built] = {}  #: by key, least recently used first
         self._builds: dict[str, asyncio.Task[None]] = {}  #: by key
         self._waiters: Counter[asyncio.Task[None]] = Counter()
@@ -201,7 +202,7 @@ class Environments:
                 self._evict(0)
                 raise NoSpace(f"{name} cannot be built: the disk of the executor is full")
             if config.limits.disk and time.monotonic() - measured_s > SIZE_CHECK_S:
-                if await asyncio.to_thread(attempt_limits.size, box.path, box.uid) > config.limits.disk.bytes:
+                if await asyncio.to_thread(disk.used_bytes, box.path, box.uid) > config.limits.disk.bytes:
                     raise CannotRun(f"{name}: the build needs more than {config.limits.disk} (limits.disk)")
                 measured_s = time.monotonic()
         running.result()
@@ -229,7 +230,7 @@ class Environments:
         """Remove the least recently used environments that are not in use, until the rest has at most `bytes_max`."""
         if (excess := sum(one.size_bytes for one in self._built.values()) - bytes_max) <= 0:
             return
-        used: Collection[str] = {_key(one) for one in self.in_use() if one.spec.packages is not None}
+        used: Collection[str] = {_key(one) for one in self._in_use() if one.spec.packages is not None}
         for key in [key for key in self._built if key not in used]:
             if excess > 0:
                 built = self._built.pop(key)

@@ -6,16 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.exec.conftest import boxes_in
+from tests.unit.exec.conftest import context_in
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.run import commands
-from tiflow.exec.run.commands import CommandSlot
+from tiflow.exec.run.programs import ProgramProcess
 from tiflow.spec.model import Command, GroupSpec
 
 
-def slot(data_dir: Path) -> CommandSlot:
+def slot(data_dir: Path) -> ProgramProcess:
     assignment = Assignment(1, "j", 1, GroupSpec("g", Command(("true",))), 0, 1, 1)
-    return CommandSlot("c1", Run(0, 1, assignment, 0, 1, ()), 0.0, boxes_in(data_dir), 1 << 20)
+    return ProgramProcess(context_in(data_dir), "c1", Run(0, 1, assignment, 0, 1, ()))
 
 
 async def test_output_that_is_left_in_the_pipes_is_read_after_the_process_has_ended(tmp_path: Path):
@@ -51,7 +50,7 @@ async def test_a_process_that_was_not_killed_and_keeps_writing_delays_nothing(
         return read(fd, size)
 
     os.write(command.child_fds[0], b"last output")
-    monkeypatch.setattr(commands.os, "read", refill_and_read)
+    monkeypatch.setattr(os, "read", refill_and_read)
 
     command.close()
 

@@ -1,0 +1,56 @@
+"""The components that the parts of an executor's agent process share."""
+
+from dataclasses import dataclass, field
+
+from tiflow.config.executor import ExecutorConfig
+from tiflow.daemon.tasks import Scope
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.recent_output import RecentOutput
+from tiflow.exec.linux.capacity import OomKills
+from tiflow.exec.reports.journal import Journal
+from tiflow.exec.worker.main import Settings
+from tiflow.rpc.masters import Masters
+from tiflow.rpc.to_peers import Channels
+from tiflow.security.tls import Credentials
+
+
+@dataclass
+class JoinedCluster:
+    """The cluster according to the leader's last welcome. The session updates it before any task starts."""
+
+    id: str = ""
+    masters: tuple[str, ...] = ()
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment variables with which tasks find their cluster."""
+        return {"TIFLOW_CLUSTER_ID": self.id, "TIFLOW_MASTER_ADDRS": ",".join(self.masters)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExecutorContext:
+    """Created once by `executor.py`, and passed to every part that prepares, runs or reports tasks."""
+
+    config: ExecutorConfig
+    uid: str
+    settings: Settings  #: the settings that apply to the processes of tasks
+    credentials: Credentials
+    agent: Agent
+    guardian: GuardianClient
+    boxes: Boxes
+    journal: Journal
+    ended_attempts: AttemptStore
+    channels: Channels
+    masters: Masters
+    tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
+    cluster: JoinedCluster = field(default_factory=JoinedCluster)
+    recent_output: RecentOutput = field(default_factory=RecentOutput)
+    oom_kills: OomKills = field(default_factory=OomKills)
+
+    @property
+    def data_dir(self) -> str:
+        """The absolute path of the data directory."""
+        return self.settings.data_dir

@@ -1,0 +1,304 @@
+"""The event loop of the agent process: builds the components, runs them, and shuts them down in order."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from random import SystemRandom
+from typing import TYPE_CHECKING, Any
+
+import grpc.aio
+import structlog
+
+from tiflow import __version__
+from tiflow.config.executor import ExecutorConfig
+from tiflow.daemon import log as logging_setup
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition, TiflowError
+from tiflow.exec.agent.core import Agent
+from tiflow.exec.boxes.confinement import Confinement
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import Boxes
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data.attempts import AttemptStore
+from tiflow.exec.data.disk import DiskMonitor
+from tiflow.exec.data.location import location
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.procs import now
+from tiflow.exec.net.gate import Gate
+from tiflow.exec.net.server import Server
+from tiflow.exec.net.session import Identity, Session
+from tiflow.exec.reports.journal import Journal
+from tiflow.exec.run.limits import LimitEnforcer
+from tiflow.exec.run.runner import Runner
+from tiflow.exec.worker.main import Settings
+from tiflow.framework import types
+from tiflow.rpc.masters import Masters
+from tiflow.rpc.server import Connections, GuardedServer
+from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
+from tiflow.rpc.to_masters import SERVER_OPTIONS
+from tiflow.rpc.to_peers import Channels
+from tiflow.security import expiry
+from tiflow.security.local_key import LocalKey
+from tiflow.security.principal import EXECUTOR
+from tiflow.security.signed import KEY_BYTES
+from tiflow.security.tls import Credentials, Tls, add_port
+from tiflow.spec.model import BLOCKED_MAX
+from tiflow.spec.python import versions
+from tiflow.store.holder import machine
+
+if TYPE_CHECKING:  # only executors that join with a token need its libraries
+    from tiflow.exec.net.joining import Enrollment
+
+OTHER_THREADS = 8  #: periodic checks, and connections
+RESTART_S_MIN = 2.0  #: minimum time between two starts, if the guardian dies repeatedly
+HANDOVER_S_MAX = 3.0  #: time that the leader gets to commit the last reports after `drain-timeout`
+LEADER_WAIT_S_MAX = 300.0  #: the same before `drain-timeout`; the masters may be gone for good
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Startup:
+    """What `main.py` sets up before the event loop runs."""
+
+    config: ExecutorConfig
+    uid: str
+    settings: Settings
+    slots: int
+    resources: dict[str, int]
+    sandbox: Confinement
+    cgroup_mode: str  #: see `HostInfo.cgroups`
+    guardian: GuardianClient
+    restart: procs.Restart
+    tls: Tls | None
+    enrollment: "Enrollment | None"  #: renews the certificate of an executor that has joined with a token
+
+
+async def serve(startup: Startup) -> None:
+    """Run an executor until SIGTERM or SIGINT. Raises TiflowError if it cannot run, or the leader rejects it."""
+    async with Scope("executor") as tasks:
+        await Executor(startup, tasks).run()
+    log.info("executor_stopped", name=startup.config.name)
+
+
+class Executor:
+    def __init__(self, startup: Startup, tasks: Scope) -> None:
+        config = startup.config
+        # generated only now: tasks are forks of the guardian, and must not have the key in their memory
+        key = os.urandom(KEY_BYTES)
+        context = _context(startup, tasks, key)
+        connections = Connections(context.credentials, (config.addr, config.advertise_addr))
+        self._startup = startup
+        self._context = context
+        self._gate = Gate(startup.uid, key, connections, is_insecure=config.security.insecure)
+        self._runner = Runner(context)
+        self._blobs = self._runner.preparer.blobs
+        self._session = Session(context, _identity(startup), self._runner, self._gate, SystemRandom())
+        self._disk = DiskMonitor(
+            context.data_dir, config.retention, running=context.agent.jobs, on_change=self._runner.set_health
+        )
+        self._stop = asyncio.Event()
+
+    async def run(self) -> None:
+        context = self._context
+        await self._blobs.store.open()
+        context.guardian.attach(self._runner.handle_event, self._restart_without_guardian)
+        await context.guardian.pids()  # on a busy machine, one that is still starting would be killed as unresponsive
+        self._set_up_loop()
+        async with self._serve_grpc(), self._serve_http():
+            log.info(
+                "executor_started",
+                name=context.config.name,
+                uid=context.uid,
+                address=context.config.addr,
+                slots=context.agent.slots,
+                guardian=context.guardian.pid,
+            )
+            self._disk.check()  # before the first task can arrive
+            try:
+                self._start_maintenance()
+                await self._run_session()
+            finally:
+                context.tasks.cancel()
+                await self._runner.close()
+                await context.ended_attempts.close()
+                await context.channels.close()
+            if not self._session.has_reports:
+                context.journal.remove()
+
+    # ---- start
+
+    def _set_up_loop(self) -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(_exit_on_bug)
+        # a thread for each task that may need one, so that no task waits for the file work of others
+        loop.set_default_executor(ThreadPoolExecutor(self._context.agent.slots + BLOCKED_MAX + OTHER_THREADS))
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signum, self._stop.set)
+
+    @contextlib.asynccontextmanager
+    async def _serve_grpc(self) -> AsyncIterator[None]:
+        """Serve results, logs and blobs at `addr`."""
+        config, tls = self._context.config, self._startup.tls
+        server = grpc.aio.server(options=SERVER_OPTIONS)
+        guarded = GuardedServer(server, self._gate.admit)
+        service = Server(self._context, self._runner.members, tls, self._startup.cgroup_mode)
+        add_ExecutorServicer_to_server(service, guarded)
+        guarded.add_generic_rpc_handlers((self._blobs.handler(),))
+        server.add_generic_rpc_handlers((self._gate.floods,))
+        port = add_port(server, config.addr, tls)
+        if not port:
+            raise FailedPrecondition(
+                f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use"
+                " another address (--addr)"
+            )
+        if config.security.insecure:
+            log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
+        await server.start()
+        self._context.tasks.spawn(self._gate.floods.run(port))
+        try:
+            yield
+        finally:
+            await server.stop(grace=0.2)
+
+    def _serve_http(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Serve health checks and metrics at `http-addr`, if it is set."""
+        address = self._context.config.http_addr
+        if not address:
+            return contextlib.nullcontext()
+        from tiflow.exec.net.monitoring import Monitoring  # only now, because the HTTP server needs memory
+
+        return Monitoring(self._context, self._runner, self._session, self._disk).served(address, self._startup.tls)
+
+    def _start_maintenance(self) -> None:
+        """Start the loops that run until the executor stops."""
+        context, enrollment = self._context, self._startup.enrollment
+        context.tasks.spawn(self._disk.run())
+        context.tasks.spawn(LimitEnforcer(context, self._runner).run())
+        context.tasks.spawn(expiry.warn(self._startup.tls))
+        context.tasks.spawn(self._blobs.holder.run())
+        context.tasks.spawn(self._runner.preparer.task_files.run())
+        if enrollment is not None:
+            context.tasks.spawn(enrollment.renew(lambda: context.masters.addresses, lambda: self._session.is_open))
+
+    async def _run_session(self) -> None:
+        """Run the tasks that the leader assigns until a signal arrives, and then drain."""
+        tasks = self._context.tasks
+        connected = tasks.spawn(self._session.run(), expected=(TiflowError, OSError))
+        await asyncio.wait([connected, tasks.spawn(self._stop.wait())], return_when=asyncio.FIRST_COMPLETED)
+        if connected.done():
+            connected.result()  # raises: the leader rejects this executor, or the data directory is unusable
+        await self._drain()
+        await self._session.close()
+        async with _at_most(1.0):
+            await connected
+
+    # ---- stop
+
+    async def _drain(self) -> None:
+        """Accept no new tasks, wait for the running tasks until `drain-timeout`, and release the rest."""
+        agent, runner, session = self._context.agent, self._runner, self._session
+        timeout_s = self._context.config.drain_timeout.seconds
+        deadline_s = now() + timeout_s
+
+        def left_s() -> float:
+            return max(HANDOVER_S_MAX, deadline_s - now())
+
+        log.info("executor_draining", running=agent.busy_slots)
+        runner.perform(agent.drain(now()))
+        async with _at_most(timeout_s):
+            await self._until_idle()
+        runner.perform(agent.release(now()))
+        async with _at_most(HANDOVER_S_MAX):
+            await self._until_idle()
+        if not await session.drained(min(left_s(), LEADER_WAIT_S_MAX)):
+            log.warning("executor_reports_lost", reason="no leader committed them in time; these tasks run again")
+        async with _at_most(left_s()):
+            await runner.workers.end_idle()
+        async with _at_most(left_s()):
+            await self._blobs.holder.hand_over(lambda: session.is_open)
+
+    async def _until_idle(self) -> None:
+        while self._runner.busy or self._context.agent.killing:  # noqa: ASYNC110  once, at the end
+            await asyncio.sleep(0.01)
+
+    def _restart_without_guardian(self) -> None:
+        """Replace this process after the guardian died: nothing would kill the tasks when the lease expires."""
+        guardian = self._context.guardian
+        stopping = self._context.agent.draining
+        log.error("guardian_died", consequence="its tasks are killed and run again", restarts=not stopping)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signum, signal.SIG_DFL)
+        error = "the guardian of its executor was killed while only this task ran"
+        if self._startup.sandbox.protects_guardian:
+            error = ""  # no task can have killed the guardian
+        self._runner.record_guardian_crash(error)
+        guardian.clean_up_after_crash()
+        logging_setup.finish()
+        if stopping:
+            os._exit(70)
+        time.sleep(max(0.0, guardian.started_s + RESTART_S_MIN - time.monotonic()))
+        self._startup.restart()
+
+
+def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
+    """Create the shared components. `key` signs the tokens of tasks."""
+    config, sandbox, data_dir = startup.config, startup.sandbox, startup.settings.data_dir
+    credentials: Credentials = startup.tls
+    if credentials is None and not config.security.insecure:
+        credentials = LocalKey.load(EXECUTOR, config.name, data_dir)
+    channels = Channels(credentials)
+    ca_path = startup.tls.ca_path if startup.tls else ""
+    return ExecutorContext(
+        config=config,
+        uid=startup.uid,
+        settings=startup.settings,
+        credentials=credentials,
+        agent=Agent(startup.slots),
+        guardian=startup.guardian,
+        boxes=Boxes(data_dir, key, ca_path, sandbox.policy, sandbox.uids, config.env),
+        journal=Journal(f"{data_dir}/journal"),
+        ended_attempts=AttemptStore(f"{data_dir}/attempts.db"),
+        channels=channels,
+        masters=Masters(channels, config.join),
+        tasks=tasks,
+    )
+
+
+def _identity(startup: Startup) -> Identity:
+    config = startup.config
+    labels = {versions.LABEL: versions.PYTHON} | startup.sandbox.labels
+    return Identity(
+        uid=startup.uid,
+        name=config.name,
+        address=config.advertise_addr or config.addr,
+        slots=startup.slots,
+        labels=labels | config.labels | types.labels(config.job_types),
+        capacity=startup.resources,
+        version=__version__,
+        location=location(startup.settings.data_dir),
+        machine=machine(),
+    )
+
+
+@contextlib.asynccontextmanager
+async def _at_most(timeout_s: float) -> AsyncIterator[None]:
+    """Leave the block without an error when the time is up."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            yield
+
+
+def _exit_on_bug(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Exit if a callback has raised, because the state may be inconsistent. The guardian kills the tasks."""
+    if "handle" not in context:  # not a callback; the errors of background tasks go to their scopes
+        loop.default_exception_handler(context)
+        return
+    log.error("callback_failed", message=context["message"], exc_info=context.get("exception"))
+    logging_setup.finish()
+    os._exit(70)

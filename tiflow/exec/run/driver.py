@@ -1,0 +1,137 @@
+"""The interface between the runner and the kinds of work: commands, Python functions, and members of job types."""
+
+import signal
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from typing import Generic, Protocol, TypeAlias, TypeVar
+
+import structlog
+
+from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.boxes.pool import Box
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import layout
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.verdicts import describe_end
+from tiflow.exec.run.output_files import OutputCollector
+from tiflow.spec.notifications import event_variables
+
+#: The number of a batch, the index of its running task, and the time at which that task started (see `procs.now`).
+Position: TypeAlias = tuple[int, int, float]
+
+log = structlog.get_logger()
+
+
+class Process(Protocol):
+    """The agent's end of a child of the guardian."""
+
+    token: str  #: identifies the child in messages to and from the guardian
+    box: Box
+
+
+P = TypeVar("P", bound=Process)
+
+
+class Driver(ABC, Generic[P]):
+    """Runs the batches of one kind of work, as a task driver does in Nomad.
+
+    The runner calls a driver to start and stop batches, and passes on the guardian's events about its processes. The
+    driver tells the agent how tasks have ended. Methods either return the actions with which the agent answers, or,
+    if a task ends in the background, pass them to `perform`.
+    """
+
+    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+        self.busy: dict[int, P] = {}  #: the processes that run a batch, by slot
+        self._context = context
+        self._agent = context.agent
+        self._perform = perform
+        self._outputs = OutputCollector(context.guardian)
+
+    # ---- actions of the agent
+
+    @abstractmethod
+    def start(self, run: Run) -> list[Action]:
+        """Start a batch in its slot. Return further actions if the batch cannot be started."""
+
+    def skip(self, slot: int, number: int) -> None:
+        """Start no further tasks of batch `number`. By default, a batch has only one task."""
+
+    def terminate(self, slot: int, reason: str) -> None:
+        """Ask the task in a slot to stop."""
+        self.signal(slot, signal.SIGTERM)
+
+    def signal(self, slot: int, signum: int) -> None:
+        """Send a signal to the process in a slot."""
+        self._outputs.hurry(slot)
+        process = self.busy.get(slot)
+        if process is not None:
+            self._context.guardian.signal(process.token, signum)
+
+    # ---- progress of batches
+
+    def poll(self, *, blocks: bool = False) -> list[Action]:
+        """Report the tasks that have ended in processes that still run. With `blocks`, wait until the output files of
+        these tasks are stored. By default, a task ends only with its process."""
+        return []
+
+    @abstractmethod
+    def positions(self) -> dict[int, Position]:
+        """Return the running task of each slot."""
+
+    # ---- events of the guardian
+
+    def warm_up(self) -> None:
+        """Prepare for the first batch. Called when the guardian can start processes, because a lease has begun."""
+
+    @abstractmethod
+    def owns(self, token: str) -> bool:
+        """Return whether this driver waits for the end of a child."""
+
+    @abstractmethod
+    def child_ended(self, message: Message, kill_reason: str) -> None:
+        """Handle the end of a child. `kill_reason` is empty unless the child was killed for exceeding a limit."""
+
+    @abstractmethod
+    def fail_running(self, error: str) -> None:
+        """Report the running tasks as failed after the guardian has died, and all processes with it."""
+
+    @abstractmethod
+    def forget_all(self) -> None:
+        """Drop all processes without reporting their tasks, after the guardian has killed them."""
+
+    # ---- for subclasses
+
+    def _variables(self, run: Run) -> dict[str, str]:
+        """Return the environment variables of a batch."""
+        assignment = run.assignment
+        variables = self._context.cluster.variables | assignment.variables
+        if assignment.spec.cause:
+            variables |= event_variables(assignment.spec.cause, assignment.job_id, assignment.project)
+        return variables | identity_variables(run)
+
+    def _describe_exit(self, message: Message) -> str:
+        text = describe_end(message)
+        if text.endswith("SIGKILL") and self._context.oom_kills.has_new():
+            return f"{text} because memory ran out"
+        return text
+
+    def _mark_shared(self, run: Run) -> None:
+        """Record that a dead process may have left a result in the shared store, to be removed with its job."""
+        if self._context.settings.results_url:
+            with suppress(OSError):
+                layout.mark_shared(self._context.data_dir, run.assignment.job_uid)
+
+    def _log_failure(self, run: Run, error: str) -> None:
+        log.debug("task_failed", job=run.assignment.job_id, group=run.assignment.group, error=error)
+
+
+def identity_variables(run: Run) -> dict[str, str]:
+    """Return the variables that `env` of a job cannot replace, because it may be the environment of another task."""
+    assignment = run.assignment
+    return {
+        "TIFLOW_JOB_ID": assignment.job_id,
+        "TIFLOW_JOB_UID": str(assignment.job_uid),
+        "TIFLOW_GROUP": assignment.group,
+        "TIFLOW_INDEX": str(run.start),
+        "TIFLOW_ATTEMPT": str(assignment.attempt),
+    }

@@ -1,0 +1,69 @@
+"""Removes or sets aside what an executor stores for jobs, as the leader directs."""
+
+import asyncio
+from collections.abc import Sequence
+
+import structlog
+
+from tiflow.base import shared_store
+from tiflow.exec.boxes.pool import REMOVER
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import layout
+from tiflow.exec.data.lineage import Histories
+from tiflow.exec.linux import task_user
+from tiflow.exec.run.worker_pool import WorkerPool
+from tiflow.rpc import tiflow_pb2 as pb
+
+log = structlog.get_logger()
+
+
+class JobData:
+    """The results, logs, attempts and idle worker processes of the jobs that have run on this executor."""
+
+    def __init__(self, context: ExecutorContext, workers: WorkerPool) -> None:
+        self._context = context
+        self._workers = workers
+        self._histories = Histories(context.data_dir)
+
+    def join_cluster(self, welcome: pb.Welcome) -> None:
+        """Set aside the data of jobs that the cluster cannot know. Raises OSError, FailedPrecondition."""
+        lineage = tuple((one.id, one.after) for one in welcome.histories)
+        set_aside = self._histories.join(welcome.cluster_id, lineage, welcome.replaces)
+        if set_aside:
+            self._forget(welcome.cluster_id, set_aside)
+        if self._context.settings.results_url:
+            layout.set_store_dir(self._context.data_dir, welcome.store_dir)
+
+    def job_uids(self) -> list[int]:
+        """Return the uids of the jobs that have results or logs here. Blocks."""
+        return layout.job_uids(self._context.data_dir)
+
+    def remove(self, job_uids: Sequence[int], groups: Sequence[str] = ()) -> None:
+        """Remove the results and logs of deleted jobs, or of some of their groups, in the background."""
+        if not groups:
+            self._forget(self._context.cluster.id, job_uids)
+        asyncio.get_running_loop().run_in_executor(REMOVER, self._remove_files, job_uids, groups)
+
+    def _forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:
+        context = self._context
+        self._workers.end_jobs(job_uids)
+        context.recent_output.forget(job_uids)
+        context.tasks.spawn(context.ended_attempts.forget(cluster_id, job_uids))
+
+    def _remove_files(self, job_uids: Sequence[int], groups: Sequence[str]) -> None:
+        url = self._context.settings.results_url.rstrip("/")
+        for uid in job_uids:
+            try:
+                if url:
+                    self._remove_shared(url, uid, groups)
+            except Exception as error:  # noqa: BLE001  fsspec's backends raise their own
+                log.warning("result_removal_failed", job_uid=uid, store=url, error=str(error))
+                continue  # the mark stays, so that the removal is retried after the next `Kept` message
+            layout.remove_job(self._context.data_dir, uid, groups)
+
+    def _remove_shared(self, url: str, uid: int, groups: Sequence[str]) -> None:
+        for directory in layout.store_dirs(self._context.data_dir, uid):
+            job_url = shared_store.job_url(url, directory, uid)
+            for group in groups or ("",):
+                with task_user.file_access():
+                    shared_store.remove(f"{job_url}/{group}".rstrip("/"))

@@ -1,0 +1,73 @@
+"""The driver of job masters and workers of job types (members). Each member is a Python process of its own."""
+
+from tiflow.exec.agent.actions import Action, Perform, Run
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import keeping
+from tiflow.exec.linux import procs
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.procs import now
+from tiflow.exec.run.members import MemberProcess, Members
+from tiflow.exec.run.programs import Outcome, ProgramDriver
+from tiflow.exec.worker import member_protocol
+from tiflow.spec.failures import cut
+from tiflow.spec.model import ERROR_CHARS_MAX
+
+
+class MemberDriver(ProgramDriver[MemberProcess]):
+    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+        super().__init__(context, perform)
+        self.members = Members(context)
+
+    def start(self, run: Run) -> list[Action]:
+        """Start a process that runs `tiflow.exec.worker.member.main`."""
+        member = MemberProcess(self._context, self._new_token("m"), run)
+        self._launch(member, procs.tiflow_program("worker.member"), self._environment(member, {}))
+        self.members.begin(member)
+        return []
+
+    def terminate(self, slot: int, reason: str) -> None:
+        """Send the member a message with the reason, instead of a signal."""
+        if slot in self.busy:
+            self.members.stop(self.busy[slot], reason)
+
+    def forget_all(self) -> None:
+        for member in self.busy.values():
+            self.members.forget(member)
+        super().forget_all()
+
+    async def _finish(self, member: MemberProcess, message: Message, kill_reason: str) -> None:
+        ended = now()
+        await self.members.ended(member)
+        if not self._is_current(member):
+            return
+        run = member.run
+        outcome = self._outcome(message, kill_reason)
+        end = self._keep_result(member, outcome)
+        if member.end is None:
+            member.note(f"tiflow: {end.error}")
+            self._mark_shared(run)
+        else:
+            outcome.exit_code = 0  # the member has reported its end, so its exit code says nothing
+        self._close(member)
+
+        error = run.assignment.mask().text(end.error)[:ERROR_CHARS_MAX]
+        if not error and end.result is None:
+            error = "stopped"
+        outcome.error = cut(member.box.explain(error, "")) if error else ""
+        outcome.final = outcome.final or end.final
+        outcome.result = end.result
+        if outcome.exit_code > 0:
+            outcome.last_line = member.last_line.text()
+        if outcome.error:
+            self._log_failure(run, outcome.error)
+        self._report(member, outcome, ended)
+
+    def _keep_result(self, member: MemberProcess, outcome: Outcome) -> member_protocol.End:
+        """Move the member's result out of its box. Return the end that it has reported, or a failure."""
+        if member.end is None:
+            return member_protocol.End(error=outcome.error or "the process exited without reporting a result")
+        try:
+            keeping.keep_result(member.box.path, keeping.task_of(member.run, member.run.start), member.end.result)
+        except OSError as problem:
+            return member_protocol.End(error=str(problem))
+        return member.end

@@ -1,0 +1,59 @@
+"""Collects the output files of tasks whose processes have exited."""
+
+import asyncio
+from collections.abc import Callable
+
+from tiflow.errors import InvalidArgument
+from tiflow.exec.agent.actions import Run
+from tiflow.exec.boxes.guardian_client import GuardianClient
+from tiflow.exec.boxes.pool import Box
+from tiflow.exec.data import keeping, layout
+
+COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
+
+
+class OutputCollector:
+    """Collecting is part of a task and occupies its slot. So it has no time limit until the task is stopped, and must
+    end within COLLECT_S_MAX after that."""
+
+    def __init__(self, guardian: GuardianClient) -> None:
+        self._guardian = guardian
+        self._stopped: set[int] = set()  #: slots whose batches were signaled
+        self._unlimited: dict[int, asyncio.Timeout] = {}  #: the collections that have no deadline yet, by slot
+
+    def reset(self, slot: int) -> None:
+        """Forget the previous batch of a slot."""
+        self._stopped.discard(slot)
+        self._unlimited.pop(slot, None)
+
+    def hurry(self, slot: int) -> None:
+        """Limit the time of the current or next collection in a slot whose task is being stopped."""
+        self._stopped.add(slot)
+        limit = self._unlimited.pop(slot, None)
+        if limit is not None:
+            limit.reschedule(asyncio.get_running_loop().time() + COLLECT_S_MAX)
+
+    async def collect(self, run: Run, index: int, box: Box, note: Callable[[str], None]) -> None:
+        """Store the output files of task `index`. `note` adds a line to the task's log. Raises OSError."""
+        task = run.assignment
+        target = layout.new_files(box.path, index, task.attempt)
+        limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._stopped else None)
+        try:
+            async with limit:
+                if limit.when() is None:
+                    self._unlimited[run.slot] = limit
+                lines = await self._guardian.run_helper(
+                    box, "collect", box.work_dir, task.spec.outputs, target, task.start_in_copy
+                )
+        except (OSError, InvalidArgument) as error:
+            if not task.spec.outputs:
+                return  # only a line of the log is missing
+            reason = "that takes too long" if limit.expired() else error
+            raise OSError(f"the executor cannot store the files of this task: {reason}") from None
+        finally:
+            if self._unlimited.get(run.slot) is limit:
+                del self._unlimited[run.slot]
+        for line in lines:
+            note(line)
+        if task.spec.outputs:
+            await asyncio.to_thread(keeping.keep_files, box.path, keeping.task_of(run, index))

@@ -1,0 +1,269 @@
+"""What commands and members have in common: each task is one program, whose output is read from two pipes."""
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import signal
+from abc import abstractmethod
+from dataclasses import dataclass
+from typing import TypeVar
+
+from tiflow.exec.agent.actions import Perform, Run
+from tiflow.exec.agent.mask import Mask
+from tiflow.exec.agent.outbox import Used
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import logs
+from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.linux import task_user
+from tiflow.exec.linux.guardian_protocol import Message
+from tiflow.exec.linux.procs import now
+from tiflow.exec.run.driver import Driver, Position, identity_variables
+from tiflow.spec.model import ERROR_CHARS_MAX, NOT_STARTED, Result
+
+_PIPE_BYTES = 1 << 16
+
+
+class ProgramProcess:
+    """The agent's end of a program: its working directory and the pipes of its output."""
+
+    def __init__(self, context: ExecutorContext, token: str, run: Run) -> None:
+        self.token = token
+        self.run = run
+        self.started = now()
+        self.box = context.boxes.take(token, run.assignment.gid)
+        self.box.write_token(run)
+        self.work_dir = self.box.work_dir
+        self._boxes = context.boxes
+        self.last_line = LastLine()
+        self._masks: dict[int, Mask] = {}  #: by descriptor of the read end
+        self._pipes: dict[int, logs.BoundedLog] = {}  #: by descriptor of the read end
+        self._logs: list[logs.BoundedLog] = []  #: logs of stdout and stderr
+        self.child_fds: list[int] = []  #: write ends of stdout and stderr, for the guardian
+        assignment = run.assignment
+        self.has_room = False  #: whether the directory exists; if not, the program fails to start with a message
+        with task_user.file_access(self.box.uid), contextlib.suppress(OSError):
+            os.mkdir(self.work_dir)
+            self.has_room = True
+        data_dir, log_bytes_max = context.data_dir, context.settings.log_bytes_max
+        log_bytes_max = min(log_bytes_max, assignment.spec.limits.output_bytes or log_bytes_max)
+        for stream in logs.STREAMS:
+            path = logs.log_path(
+                data_dir, assignment.job_uid, assignment.group, run.start, assignment.attempt, stream
+            )
+            read_end, write_end = os.pipe2(os.O_CLOEXEC)
+            os.set_blocking(read_end, False)
+            self._pipes[read_end] = logs.BoundedLog(path, log_bytes_max)
+            self._logs.append(self._pipes[read_end])
+            self._masks[read_end] = assignment.mask()
+            self.child_fds.append(write_end)
+            asyncio.get_running_loop().add_reader(read_end, self._copy, read_end)
+
+    @property
+    def start_dir(self) -> str:
+        """The part of its own directory in which the command starts."""
+        start = self.run.assignment.start_in_copy
+        return f"{self.work_dir}/{start}" if start else self.work_dir
+
+    def packs(self) -> tuple[list[str], int, str, int, bool] | None:
+        """Return the arguments of `unpacking.unpack_for_command`; None: the command gets no files."""
+        task, index = self.run.assignment, self.run.start
+        if not task.packs:
+            return None
+        paths = [one.path for one in task.packs if not one.stop or one.start <= index < one.stop]
+        return paths, index, self.work_dir, task.reserve_bytes, bool(task.spec.outputs)
+
+    def close_child_fds(self) -> None:
+        """Close the descriptors that the guardian has received."""
+        for fd in self.child_fds:
+            os.close(fd)
+
+    def note(self, text: str) -> None:
+        """Add a line to the stderr log."""
+        self._logs[-1].write(f"{text}\n".encode(errors="backslashreplace"))
+
+    def close(self, *, may_run: bool = False) -> None:
+        self.read_remaining()
+        for log in self._logs:
+            log.close()
+        self._boxes.release(self.box, may_run=may_run)
+
+    def read_remaining(self) -> None:
+        """Read the remaining output and close the pipes. At most the capacity of a pipe is read, because a daemon
+        that the command has started may still write."""
+        for fd in self._pipes:
+            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            while left > 0:
+                size = self._copy(fd)
+                if not size:
+                    break
+                left -= size
+            self._log(fd, self._masks[fd].flush())
+            asyncio.get_running_loop().remove_reader(fd)
+            os.close(fd)
+        self._pipes.clear()
+
+    def has_left_files(self) -> bool:
+        """Return whether the working directory has files; otherwise remove it."""
+        try:
+            os.rmdir(self.work_dir)
+        except OSError as error:
+            return error.errno == errno.ENOTEMPTY
+        return False
+
+    def _copy(self, fd: int) -> int:
+        """Copy available output to the log. Return the number of bytes."""
+        try:
+            data = os.read(fd, _PIPE_BYTES)
+        except BlockingIOError:
+            return 0
+        if not data:
+            asyncio.get_running_loop().remove_reader(fd)
+            return 0
+        self._log(fd, self._masks[fd].feed(data))
+        if self._pipes[fd] is self._logs[0]:
+            self._on_stdout(data)
+        return len(data)
+
+    def _on_stdout(self, data: bytes) -> None:
+        """Receive a part of stdout in which secrets are not masked."""
+
+    def _log(self, fd: int, data: bytes) -> None:
+        self._pipes[fd].write(data)
+        if self._pipes[fd] is self._logs[1]:
+            self.last_line.write(data)
+
+
+@dataclass
+class Outcome:
+    """How the task of a program has ended. See `Agent.command_ended`."""
+
+    error: str  #: empty if the task has succeeded
+    exit_code: int
+    used: Used
+    final: bool = False  #: whether a retry would not help
+    result: Result | None = None
+    last_line: str = ""  #: the last line of stderr, which is added to the error
+
+
+P = TypeVar("P", bound=ProgramProcess)
+
+
+class ProgramDriver(Driver[P]):
+    """A driver whose batches have one task, which ends when its program exits."""
+
+    def __init__(self, context: ExecutorContext, perform: Perform) -> None:
+        super().__init__(context, perform)
+        self._running: dict[str, P] = {}  #: the programs that have not exited, by token
+        self._numbers = itertools.count(1)
+
+    def positions(self) -> dict[int, Position]:
+        return {slot: (one.run.number, one.run.start, one.started) for slot, one in self.busy.items()}
+
+    def owns(self, token: str) -> bool:
+        return token in self._running
+
+    def child_ended(self, message: Message, kill_reason: str) -> None:
+        process = self._running.pop(message["token"])
+        self._context.tasks.spawn(self._finish(process, message, kill_reason))
+
+    def fail_running(self, error: str) -> None:
+        for slot, process in self.busy.items():
+            self._agent.command_ended(slot, process.run.number, -signal.SIGKILL, error, False, 0, now())
+
+    def forget_all(self) -> None:
+        for process in self.busy.values():
+            self._mark_shared(process.run)
+            process.close(may_run=True)
+        self.busy.clear()
+        self._running.clear()
+
+    # ---- starting
+
+    def _new_token(self, prefix: str) -> str:
+        """Return a token for a new process. `prefix` keeps it apart from the tokens of other drivers."""
+        return f"{prefix}{next(self._numbers)}"
+
+    def _environment(self, process: P, own: dict[str, str]) -> dict[str, str]:
+        """Return the environment of a program. `own` has the variables that its job sets."""
+        run = process.run
+        env = self._context.settings.env | self._variables(run) | process.box.variables | own
+        env |= identity_variables(run)
+        if run.start in run.assignment.traceparents:
+            env.setdefault("TRACEPARENT", run.assignment.traceparents[run.start])
+        return env
+
+    def _launch(
+        self,
+        process: P,
+        argv: list[str],
+        env: dict[str, str],
+        *,
+        cwd: str = "",
+        grace_ms: int = 0,
+        task: tuple[int, int] | None = None,
+    ) -> None:
+        """Occupy the slot, and let the guardian start the program. Without `cwd`, it starts where its job does."""
+        run, spec = process.run, process.run.assignment.spec
+        self._outputs.reset(run.slot)
+        self.busy[run.slot] = process
+        self._running[process.token] = process
+        self._context.guardian.start_command(
+            process.token,
+            process.box,
+            argv,
+            env,
+            cwd or process.start_dir,
+            "" if cwd else spec.directory,
+            spec.limits,
+            process.child_fds,
+            task,
+            run.assignment.secrets,
+            grace_ms=grace_ms,
+            timeout_ms=spec.timeout_ms,
+            packs=process.packs(),
+        )
+        process.close_child_fds()
+
+    # ---- ending
+
+    @abstractmethod
+    async def _finish(self, process: P, message: Message, kill_reason: str) -> None:
+        """Store what an exited program has left, free its slot, and report its task."""
+
+    def _outcome(self, message: Message, kill_reason: str) -> Outcome:
+        """Return the outcome of a program as far as the guardian knows it."""
+        used = Used(cpu_us=message.get("cpu_us", 0), memory_bytes=message.get("memory_bytes", 0))
+        if "error" in message:
+            return Outcome(message["error"][:ERROR_CHARS_MAX], NOT_STARTED, used, message["final"])
+        exit_code = os.waitstatus_to_exitcode(message["status"])
+        error = kill_reason
+        if exit_code and not error:
+            error = self._describe_exit(message)
+        return Outcome(error, exit_code, used)
+
+    def _is_current(self, process: P) -> bool:
+        """Return whether a process still has its slot. It loses the slot when everything is killed."""
+        return self.busy.get(process.run.slot) is process
+
+    def _close(self, process: P) -> None:
+        del self.busy[process.run.slot]
+        process.close()
+
+    def _report(self, process: P, outcome: Outcome, ended: float) -> None:
+        """Pass an outcome to the agent. `ended` is the time at which the program exited."""
+        actions = self._agent.command_ended(
+            process.run.slot,
+            process.run.number,
+            outcome.exit_code,
+            outcome.error,
+            outcome.final,
+            int((ended - process.started) * 1e6),
+            now(),
+            result=outcome.result,
+            last_line=outcome.last_line,
+            **outcome.used,
+        )
+        self._perform(actions)

@@ -1,0 +1,371 @@
+"""The agent's end of one worker process. `tiflow.exec.worker.main` is the code at the other end."""
+
+import asyncio
+import contextlib
+import fcntl
+import mmap
+import os
+import select
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TypeAlias
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from tiflow.base.files import memory_file
+from tiflow.daemon.tasks import Scope
+from tiflow.exec.agent.actions import Assignment, Run
+from tiflow.exec.agent.mask import Mask
+from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import keeping, layout, logs
+from tiflow.exec.data.last_line import LastLine
+from tiflow.exec.data.results import End
+from tiflow.exec.linux import procs
+from tiflow.exec.reports import salvage
+from tiflow.exec.run.step_calls import StepCalls
+from tiflow.exec.worker import functions, streams
+from tiflow.exec.worker import main as worker
+from tiflow.spec.failures import cut
+from tiflow.spec.model import Call, Limits
+from tiflow.spec.steps import REQUEST_BYTES_MAX
+
+FIXED_SIZE = procs.F_SEAL_SHRINK | procs.F_SEAL_GROW | procs.F_SEAL_SEAL  #: seals of the shared memory
+RECEIVE_BYTES = 1 << 16
+
+#: job uid (0 if durable), sys.path, limits, directory, variables, the rest: tasks with one key share a process
+Key: TypeAlias = tuple[int, tuple[str, ...], Limits, str, dict[str, str], object]
+
+KEEPER = ThreadPoolExecutor(8, thread_name_prefix="tiflow-keep")
+_encode = msgpack.Encoder().encode
+
+
+class WorkerProcess:
+    """The socket, the shared memory, and the pipes of the tasks' output. `on_ends` is called when there may be new
+    Ends to read."""
+
+    def __init__(
+        self, context: ExecutorContext, token: str, on_ends: Callable[["WorkerProcess"], None], step_calls: StepCalls
+    ) -> None:
+        self._step_calls = step_calls
+        self._received = bytearray()  #: the beginning of a request of a durable job
+        self._call_id = 0  #: of its last request
+        self._boxes = context.boxes
+        self.box = context.boxes.take(token)
+        self._batch_fd = -1  #: see `salvage.record`
+        self._keeping: deque[Future[list[End]]] = deque()  #: Ends whose output files are being moved
+        self._masks: dict[str, Mask] = {}  #: by stream; only for a job with secrets
+        self.token = token
+        self._recent = context.recent_output
+        self.key: Key | None = None  #: the tasks that it serves; None: it is clean
+        self.assignment: Assignment | None = None  #: of its first batch
+        self.run: Run | None = None  #: current batch; None: idle or clean
+        self.stopping = False  #: whether its task was asked to stop; then the process exits, too
+        self.is_last_batch = False  #: whether its job has ended, so that it gets no further batch
+        self.idle_until_s = 0.0  #: when it exits if it is still idle
+        self.shared_until_s = 0.0  #: see SHARED_S_MAX
+        self.job_uid = 0  #: of its last batch
+        self.job_id = ""
+        self.grace_s = 0.0  #: time that it has to exit
+        self._on_ends = on_ends
+        self._read = 0  #: value of FILLED up to which the Ends were read
+        self._ends = 0  #: number of these Ends
+        self._damaged = False  #: whether a task has overwritten the shared memory
+        self._data_dir = context.data_dir
+        self._log_bytes_max = context.settings.log_bytes_max
+        self._logs: dict[str, logs.BoundedLog] = {}  #: by stream, of the task `_logged_index`
+        self._logged_index = -1  #: task whose logs are open; -1: none
+        self._last_line = LastLine()  #: of that task
+        self._sending = Scope("worker process")  #: sends the messages that did not fit into the socket
+        self.sock, process_end = procs.socket_to_task()
+        self.sock.setblocking(False)
+        memory_fd = memory_file("tiflow-worker")
+        os.ftruncate(memory_fd, worker.SHARED_BYTES)
+        fcntl.fcntl(memory_fd, procs.F_ADD_SEALS, FIXED_SIZE)  # reading truncated memory would crash the agent
+        self._memory = mmap.mmap(memory_fd, worker.SHARED_BYTES)
+        self._words = memoryview(self._memory)[: worker.ENDS_AT].cast("Q")
+        self.child_fds = [process_end.detach(), memory_fd]  #: for the guardian
+        loop = asyncio.get_running_loop()
+        loop.add_reader(self.sock, self._on_notification)
+        self._pipes: list[int] = []
+        self._poll = select.poll()
+        self._taken = [0] * len(streams.NAMES)  #: bytes read; a task may overwrite the copies in the shared memory
+        for number in range(len(streams.NAMES)):
+            read_end, write_end = os.pipe2(os.O_CLOEXEC)
+            os.set_blocking(read_end, False)
+            self._pipes.append(read_end)
+            self._poll.register(read_end, select.POLLIN)
+            self.child_fds.append(write_end)
+            loop.add_reader(read_end, self._copy, number)
+
+    def close_child_fds(self) -> None:
+        """Close the descriptors that the guardian has received."""
+        for fd in self.child_fds:
+            os.close(fd)
+
+    def start(self, run: Run, variables: dict[str, str]) -> None:
+        """Send a batch."""
+        self.run = run
+        self._read = self._ends = 0
+        assignment = run.assignment
+        self.job_id, self.job_uid = assignment.job_id, assignment.job_uid
+        self.grace_s = min(max(self.grace_s, assignment.spec.grace_ms / 1_000), worker.EXIT_S_MAX)
+        self.box.write_token(run)
+        if assignment.secrets and not self._masks:
+            self._masks = {stream: assignment.mask() for stream in streams.NAMES}
+        self._words[worker.FILLED] = 0
+        self._words[worker.PLACEMENT] = assignment.placement
+        self._words[worker.START] = run.start
+        with contextlib.suppress(OSError):  # a full disk
+            if self._batch_fd < 0:
+                self._batch_fd = os.open(layout.batch_path(self.box.path), os.O_WRONLY | os.O_CREAT, 0o600)
+            os.pwrite(self._batch_fd, salvage.record(run), 0)
+        body = _encode(
+            functions.Batch(
+                run.number,
+                assignment.job_uid,
+                assignment.spec,
+                run.start,
+                run.stop,
+                assignment.attempt,
+                run.items,
+                assignment.packs,
+                variables | self.box.variables | assignment.secrets,
+                assignment.traceparents,
+                assignment.blob_dir,
+                assignment.reserve_bytes,
+                assignment.failures,
+                assignment.project,
+                assignment.job_key,
+            )
+        )
+        self._send(body)
+
+    def _send(self, body: bytes) -> None:
+        data = worker.LENGTH.pack(len(body)) + body
+        try:
+            sent = self.sock.send(data)
+        except BlockingIOError:
+            sent = 0
+        except ConnectionError:
+            return  # the process has exited; the guardian reports that
+        if sent < len(data):
+            self._sending.spawn(self._send_rest(data[sent:]))
+
+    async def _send_rest(self, data: bytes) -> None:
+        with contextlib.suppress(OSError):  # as above
+            await asyncio.get_running_loop().sock_sendall(self.sock, data)
+
+    def skip(self, number: int) -> None:
+        self._words[worker.SKIP] = number
+
+    def stop(self) -> None:
+        """Mark the running task as stopped. The caller must send SIGTERM afterwards."""
+        if self.run is not None:
+            self.stopping = True
+            self._words[worker.STOP] = self.run.number
+
+    @property
+    def done(self) -> bool:
+        """Whether the batch is completed."""
+        return self.run is not None and self._words[worker.DONE] == self.run.number and not self._damaged
+
+    @property
+    def must_recycle(self) -> bool:
+        """Whether the process must be replaced after its batch."""
+        return bool(self._words[worker.RECYCLE])
+
+    def position(self) -> tuple[int, float] | None:
+        """Return the current or last task of the batch and its start time (s, CLOCK_BOOTTIME); None: no task has
+        started. If a task has overwritten the memory, the index may be outside of the batch, and the time may be
+        wrong, but not in the future."""
+        for _ in range(100):  # not forever: a task may overwrite the memory all the time
+            position, started_ns = self._words[worker.POSITION], self._words[worker.STARTED_NS]
+            if position == self._words[worker.POSITION]:
+                break
+        if self.run is None or position >> 32 != self.run.number or self._damaged:
+            return None
+        return position & 0xFFFFFFFF, min(started_ns, procs.boot_ns()) / 1e9
+
+    @property
+    def next_index(self) -> int:
+        """The first task of the batch whose End was not read."""
+        assert self.run is not None
+        return self.run.start + self._ends
+
+    @property
+    def is_keeping(self) -> bool:
+        """Whether `ends` holds back tasks whose output files are not durable yet."""
+        return bool(self._keeping)
+
+    async def wait_until_kept(self) -> None:
+        await asyncio.wait([asyncio.wrap_future(one) for one in self._keeping])
+
+    def ends(self, *, blocks: bool = False) -> list[End]:
+        """Return the new Ends, after what their tasks have made was moved out of the box. `blocks`: whether to wait
+        for that. Raises worker.Damaged once, if the shared memory is invalid."""
+        assert self.run is not None
+        first, ends = keeping.task_of(self.run, self.next_index), self._read_ends()
+        if not self.run.assignment.spec.outputs:
+            return keeping.keep_ends(self.box.path, first, ends, has_outputs=False)
+        if ends:
+            self._keeping.append(KEEPER.submit(keeping.keep_ends, self.box.path, first, ends, has_outputs=True))
+            asyncio.wrap_future(self._keeping[-1]).add_done_callback(lambda _: self._on_ends(self))
+        kept: list[End] = []
+        while self._keeping and (blocks or self._keeping[0].done()):
+            kept += self._keeping.popleft().result()
+        return kept
+
+    def _read_ends(self) -> list[End]:
+        assert self.run is not None
+        if self._damaged:
+            return []
+        filled = self._words[worker.FILLED]
+        self._read_pipes()  # the logs must be complete before the end of a task is reported
+        try:
+            ends = worker.ends(self._memory, self._read, filled, self.run.stop - self.run.start - self._ends)
+        except worker.Damaged:
+            self._damaged = True
+            raise
+        if ends and self._logged_index < self.run.start + self._ends + len(ends):
+            self._flush_masks()
+        self._read = filled
+        self._ends += len(ends)
+        explain, directory = self.box.explain, self.run.assignment.spec.directory
+        return [replace(end, error=cut(explain(end.error, directory))) if end.error else end for end in ends]
+
+    def _copy(self, number: int) -> int:
+        """Copy available output to the log of the running task. Return the number of bytes."""
+        self._words[streams.READING] = 1  # prevents the start of the next task until the data is in the right log
+        try:
+            data = os.read(self._pipes[number], streams.READ_BYTES_MAX)
+        except BlockingIOError:
+            data = b""
+        else:
+            if not data:  # all writers have closed the pipe
+                asyncio.get_running_loop().remove_reader(self._pipes[number])
+        if data:
+            self._write(streams.NAMES[number], data)
+            self._taken[number] += len(data)
+            self._words[streams.TAKEN + number] = self._taken[number]
+        self._words[streams.READING] = 0
+        return len(data)
+
+    def _write(self, stream: str, data: bytes) -> None:
+        position = self.position()
+        if self.run is None or position is None or not self.run.start <= position[0] < self.run.stop:
+            if self._masks:
+                data = self._masks[stream].feed(data, is_last=True)
+            logs.write_worker_log(self._data_dir, data, self._log_bytes_max)
+            return
+        if position[0] != self._logged_index:
+            self._close_logs()
+            self._logged_index, self._last_line = position[0], LastLine()
+        if self._masks:
+            data = self._masks[stream].feed(data)
+        self._log(stream, data)
+
+    def _flush_masks(self) -> None:
+        for stream, mask in self._masks.items():
+            self._log(stream, mask.flush())
+
+    def _log(self, stream: str, data: bytes) -> None:
+        if self.run is None or not data:
+            return
+        if stream == "stderr":
+            self._last_line.write(data)
+        if stream not in self._logs:
+            task = self.run.assignment
+            path = logs.log_path(self._data_dir, task.job_uid, task.group, self._logged_index, task.attempt, stream)
+            most = min(task.spec.limits.output_bytes or self._log_bytes_max, self._log_bytes_max)
+            self._logs[stream] = logs.BoundedLog(path, most)
+        self._logs[stream].write(data)
+        if isinstance(self.run.assignment.spec.work, Call):  # a client may show it
+            self._recent.add(self.run.assignment.job_uid, self.run.assignment.group, self._logged_index, stream, data)
+
+    def last_line(self, index: int | None) -> str:
+        """Return the last line of stderr of the current task."""
+        self._flush_masks()
+        return self._last_line.text() if index == self._logged_index else ""
+
+    def _close_logs(self) -> None:
+        self._flush_masks()
+        for one in self._logs.values():
+            one.close()
+        self._logs.clear()
+        self._logged_index = -1
+
+    def end_batch(self) -> None:
+        self._close_logs()
+        self._step_calls.forget(self._call_id)
+        self._received.clear()
+        self.run = None
+
+    def note(self, text: str) -> None:
+        """Add a line to the stderr log of the current task."""
+        self._write("stderr", f"{text}\n".encode(errors="backslashreplace"))
+
+    def _read_pipes(self) -> None:
+        """Read the available output, at most the capacity of the pipes: a child process may still write."""
+        ready = [fd for fd, events in self._poll.poll(0) if events & select.POLLIN]
+        for number, fd in enumerate(self._pipes):
+            if fd not in ready:
+                continue
+            left = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            while left > 0:
+                size = self._copy(number)
+                if not size:
+                    break
+                left -= size
+
+    def close(self, *, may_run: bool = False) -> None:
+        loop = asyncio.get_running_loop()
+        self._read_pipes()
+        for fd in self._pipes:
+            loop.remove_reader(fd)
+            os.close(fd)
+        self._close_logs()
+        self._step_calls.forget(self._call_id)
+        loop.remove_reader(self.sock)
+        self._sending.cancel()
+        self.sock.close()
+        if self._batch_fd >= 0:
+            os.close(self._batch_fd)
+        self._boxes.release(self.box, may_run=may_run)
+        self._words.release()
+        self._memory.close()
+
+    def _on_notification(self) -> None:
+        try:
+            data = self.sock.recv(RECEIVE_BYTES)
+        except BlockingIOError:
+            return
+        except ConnectionError:
+            data = b""
+        if not data:  # the guardian reports the reason
+            asyncio.get_running_loop().remove_reader(self.sock)
+        elif not (self._received or worker.ASK in data) or self._take_request(data):
+            self._on_ends(self)
+
+    def _take_request(self, data: bytes) -> bool:
+        """Pass on a request if it is complete. Return whether there was a notification before it."""
+        is_notified = not self._received and data[:1] != worker.ASK
+        if is_notified:
+            data = data[data.index(worker.ASK) :]
+        self._received += data
+        start = len(worker.ASK) + worker.LENGTH.size
+        if len(self._received) < start:
+            return is_notified
+        (size,) = worker.LENGTH.unpack_from(self._received, len(worker.ASK))
+        run, position = self.run, self.position()
+        if run and position and size <= REQUEST_BYTES_MAX and getattr(run.assignment.spec.work, "durable", False):
+            if len(self._received) < start + size:
+                return is_notified
+            self._step_calls.forget(self._call_id)
+            request, index = bytes(self._received[start : start + size]), position[0]
+            if run.start <= index < run.stop:  # a task may have overwritten it
+                self._call_id = self._step_calls.ask(run.assignment.placement, index, request, self._send)
+        has_more = bool(len(self._received) != start + size)
+        self._received.clear()
+        return is_notified or has_more
