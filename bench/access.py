@@ -21,7 +21,7 @@ PATCH = "from bench.access import install; install()"
 def install() -> None:
     """Add the timers to a master. It writes their sum per call to a file after every CALLS calls."""
     from tiflow.master.api import dispatch
-    from tiflow.master.auth.gate import Gate
+    from tiflow.master.auth.gate import GrpcGate
 
     samples: dict[Any, list[int]] = {}
 
@@ -42,7 +42,7 @@ def install() -> None:
             samples.clear()
         return await real(*args)
 
-    Gate.caller, dispatch.Api._admit = timed(Gate.caller), timed(dispatch.Api._admit)
+    GrpcGate.caller, dispatch.Api._admit = timed(GrpcGate.caller), timed(dispatch.Api._admit)
     dispatch.check_projects, dispatch.Api.answer = timed(dispatch.check_projects), answer
 
 

@@ -17,7 +17,7 @@ pwd >"$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/t
     tests/unit/client/test_client.py::test_a_reported_status_is_decoded_as_a_table \
     tests/unit/cli/test_cli.py::test_a_mistake_is_one_line_and_an_exit_code \
     tests/api/test_rest.py::test_a_job_is_submitted_read_retried_and_deleted \
-    'tests/system/rest/test_availability.py::test_old_callers_work_until_a_proof_is_required[True]' \
+    tests/system/security/test_tls.py::test_http_uses_tls \
     tests/api/test_jobs.py::test_a_forked_child_that_returns_from_its_task_does_not_affect_other_tasks \
     tests/system/replicate/test_replication.py::test_tables_with_all_kinds_of_keys_are_copied_followed_and_checked \
     tests/system/faults/test_failover.py::test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once

@@ -119,7 +119,6 @@ LINES = (
     Line("raft snapshot", dict[str, int]),
     Line("cluster status", overview.ClusterHealth),
     Line("cluster finalize-upgrade", _keys(format=int)),
-    Line("cluster require-auth", _keys(auth=str)),
     Line("cluster close-joining", _keys(joining=str)),
     Line("cluster hold 20s", views.HoldInfo),
     Line("raft transfer", _keys(leader=str)),

@@ -253,8 +253,6 @@ class Client:
         """Refuse all certificates of the user or the executor with this name."""
     async def close_joining(self) -> None:
         """End the hour in which executors can join a new cluster without a token. This cannot be undone."""
-    async def require_auth(self) -> None:
-        """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then."""
     async def executors(
         self, *, state: str | Sequence[str] = (), labels: Mapping[str, str] | None = None
     ) -> tuple[ExecutorInfo, ...]:

@@ -14,7 +14,6 @@ from tiflow.cli.command import command, only_on_linux
 from tiflow.cli.output import echo, print_data, print_fields
 from tiflow.cli.paths import OutputPath
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.security.files import AUTH_REQUIRED, write_file
 
 if TYPE_CHECKING:
     from tiflow.raft.backup import Backup
@@ -153,7 +152,6 @@ def restore(
         made = backup_file.restore(
             paths, data_dir / "raft", name=itself, members=tuple(sorted(members)), allow_loss=allow_loss
         )
-        write_file(data_dir / AUTH_REQUIRED, b"")
     own = {"data_dir": str(data_dir), "members": ", ".join(members)}
     lost = {"archive_and_checkpoints": f"without {made.lacks}"} if made.lacks else {}
     show_facts(own | facts(made.backup, made.state) | {"cluster_id": made.identity.cluster_id} | lost)

@@ -110,21 +110,6 @@ def finalize_upgrade() -> None:
         echo(f"the upgrade is final: the cluster uses format {format}")
 
 
-@cluster.command("require-auth")
-def require_auth() -> None:
-    """Refuse callers without a token or a renewed certificate.
-
-    A cluster of a release without roles accepts them until this command, which cannot be undone. A new cluster does
-    not need it.
-
-    \b
-    Example: tiflow cluster require-auth
-    """
-    connect().require_auth()
-    if not print_data({"auth": "required"}):
-        echo("each caller now needs a token or a certificate with a role")
-
-
 @cluster.command("close-joining")
 def close_joining() -> None:
     """Require a token from every executor that joins from now on.

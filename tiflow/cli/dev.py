@@ -237,9 +237,7 @@ class Cluster:
                         raise FailedPrecondition(f"{self._describe_end(child)}; see {self._log_path(child)}")
                 try:
                     alive = sum(one.state == "alive" for one in client.executors())
-                    if alive >= executors and self._are_ours(masters := client.raft_status()):
-                        if any(one.auth == "optional" for one in masters):  # created by an older release
-                            client.require_auth()
+                    if alive >= executors and self._are_ours(client.raft_status()):
                         return True
                     reason = f"{alive} of {executors} executors have joined"
                 except TiflowError as error:

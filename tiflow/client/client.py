@@ -43,7 +43,6 @@ from tiflow.rpc import api
 from tiflow.rpc.executors import ExecutorChannels
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.to_masters import TIMEOUT_S, MasterChannel
-from tiflow.security.principal import UNVERIFIED
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import saved_ca_path
 from tiflow.spec.env_option import parse_variables
@@ -641,14 +640,9 @@ class Client(JobMethods):
 
 
 def _is_replaced_by_token(paths: dict[str, str]) -> bool:
-    """Whether the environment has both this certificate and a token. One without a role is still needed for the
-    processes of an older release, and `MasterChannel` prefers the token to it."""
+    """Whether the environment has both this certificate and a token, which takes precedence."""
     has_token = os.environ.get("TIFLOW_TOKEN") or os.environ.get("TIFLOW_TOKEN_FILE")
-    if not (has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH")):
-        return False
-    with suppress(InvalidArgument):
-        return Tls(paths["ca_path"], paths["cert_path"], paths["key_path"]).own()[1].kind != UNVERIFIED
-    return True
+    return bool(has_token and paths["cert_path"] and paths["cert_path"] == os.environ.get("TIFLOW_CERT_PATH"))
 
 
 def reconnect(

@@ -49,14 +49,6 @@ class ClusterMethods:
         """End the hour in which executors can join a new cluster without a token. This cannot be undone."""
         self._masters.call(api.CloseJoining())
 
-    def require_auth(self) -> None:
-        """Refuse callers without a token or a renewed certificate, which an upgraded cluster accepts until then.
-
-        Raises:
-            FailedPrecondition: The upgrade is not final, or a master or an executor would be refused.
-        """
-        self._masters.call(api.RequireAuth())
-
     def executors(
         self, *, state: str | Sequence[str] = (), labels: Mapping[str, str] | None = None
     ) -> tuple[ExecutorInfo, ...]:

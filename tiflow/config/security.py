@@ -41,7 +41,6 @@ class MasterSecurity(SecurityConfig, frozen=True, kw_only=True):
     tokens: tuple[TokenConfig, ...] = ()
     #: part of the room for jobs, specs and schedules that callers who are limited to projects can fill in each
     project_share: float = 0.5
-    accept_old_callers: bool = False  #: for a new data directory in a cluster before `tiflow cluster require-auth`
     executor_cert_ttl: str = "24h"  #: validity of the certificates of executors that have joined with a token
 
     @property

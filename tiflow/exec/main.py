@@ -211,7 +211,7 @@ async def _serve(
     agent = Agent(slots)
     data_dir = settings.data_dir
     journal = Journal(f"{data_dir}/journal")
-    credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name, data_dir))
+    credentials = tls or (None if config.security.insecure else LocalKey.load(EXECUTOR, config.name))
     channels = Channels(credentials)
     members = Members(settings.keeper, config.job_types, Masters(channels, config.join), channels)
     key = os.urandom(KEY_BYTES)  # only now: tasks are forks of the guardian, and must not have it in their memory

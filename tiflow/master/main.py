@@ -49,12 +49,12 @@ from tiflow.master.archive.rows import metadata_url
 from tiflow.master.archive.takeover import lead_unless_data_is_lost, take_over
 from tiflow.master.archive.values import Values
 from tiflow.master.auth import founding
-from tiflow.master.auth.audit import Audit, AuditService
+from tiflow.master.auth.audit import AuditLog, AuditService
 from tiflow.master.auth.audit_files import AuditFiles
 from tiflow.master.auth.authentication import Authenticator
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.identity import Identity
-from tiflow.master.auth.rate_limits import Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.identity import MasterIdentity
+from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.blobs.replicator import Keeper
@@ -133,7 +133,7 @@ class _Master:
         prepare_data_dir(config.data_dir)
         check_same_peers(config)
         first_start = founding.prepare(config)
-        self.identity = Identity(config)
+        self.identity = MasterIdentity(config)
         self.tls, self.credentials = self.identity.tls, self.identity.credentials
         self.channels = Channels(self.credentials)
         others = [member.address for member in self.members if member.address != config.advertise_addr]
@@ -146,13 +146,14 @@ class _Master:
         self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
         audit_files = AuditFiles(Path(config.data_dir, "audit"), config.name, config.audit)
-        self.audit = Audit(config.name, audit_files, lambda: (self.clock.own.now_ms(), self.machine.state.revision))
-        self.gate = Gate(
+        self.audit = AuditLog(
+            config.name, audit_files, lambda: (self.clock.own.now_ms(), self.machine.state.revision)
+        )
+        self.gate = GrpcGate(
             Connections(self.credentials, (config.addr, config.advertise_addr)),
             Authenticator(self.identity, self.machine, self.clock.now_ms),
             self.audit,
             self.tls,
-            [member.address for member in self.members],
         )
         self.open_join = OpenJoinService(config, first_start, self.identity, self.raft, self.machine, self.proposer)
         self.gate.is_joining_open = self.open_join.is_open
@@ -206,8 +207,6 @@ class _Master:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         if self.config.security.insecure:
             log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
-        elif not self.identity.requires_auth:
-            log.warning("auth_not_required", reason="old callers may do anything until `tiflow cluster require-auth`")
         async with contextlib.AsyncExitStack() as stack:
             if self.config.traces.endpoint:
                 self.export = stack.enter_context(_exporting(self.config.traces.endpoint, self.name))
@@ -330,7 +329,6 @@ class _Master:
             channels=self.channels,
             paused=lambda: self.comparison.undecided,
             trusts_clock=self.clock.is_trusted,
-            is_auth_required=lambda: self.gate.authenticator.is_required,
             reveal=self.secrets.reveal,
             project_share=self.config.security.project_share,
             secret_keys=self.secrets.key_ids,
@@ -412,7 +410,7 @@ class _Master:
             self.service,
             self.channels,
             gate,
-            Limits(self.config.security.project_share),
+            RateLimits(self.config.security.project_share),
             self.access,
             self.open_join,
             tickets,

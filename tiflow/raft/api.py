@@ -54,8 +54,8 @@ class Security(Protocol):
     def context(self, *, server_side: bool) -> ssl.SSLContext | None:
         """Return a context for one connection without gRPC. Both sides must present a certificate. Raises OSError."""
 
-    def master_host(self, host: str) -> str | None:
-        """Return the name that the certificate of a member on `host` must have."""
+    def master_host(self) -> str | None:
+        """Return the name that the certificate of a member must have."""
 
     def channel_options(self, address: str) -> list[tuple[str, str]]:
         """Return further options of a channel to a member."""

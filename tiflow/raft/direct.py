@@ -118,7 +118,7 @@ async def connect(address: str, port: int, ticket: bytes, security: Security | N
     and TimeoutError."""
     host = address.rpartition(":")[0].strip("[]")
     context = None if security is None else security.context(server_side=False)
-    name, loop = None if security is None else security.master_host(host), asyncio.get_running_loop()
+    name, loop = None if security is None else security.master_host(), asyncio.get_running_loop()
     async with asyncio.timeout(TIMEOUT_S):
         _, connection = await loop.create_connection(Connection, host, port, ssl=context, server_hostname=name)
     connection.write(ticket)

@@ -736,10 +736,6 @@ class CloseJoining(Request[None], frozen=True):
     """Require a token from all executors that join from now on."""
 
 
-class RequireAuth(Request[None], frozen=True):
-    """Refuse callers without an identity, which an upgraded cluster accepts until then."""
-
-
 class AuditPart(Struct, frozen=True):
     data: bytes  #: may end within a line
     head: str | None = None  #: in the first part: the digest of the last line

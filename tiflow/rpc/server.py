@@ -27,7 +27,7 @@ AUTHORIZATION = "authorization"  #: `Bearer TOKEN`
 FORWARDED = "tiflow-forwarded"  #: name of the follower that has forwarded a call, which is not forwarded again
 ON_BEHALF = "tiflow-principal-bin"  #: the principal and the host for which a follower calls, in msgpack
 STALE = "tiflow-stale"  #: the caller accepts an answer from the copy of a follower
-USER = "tiflow-user-bin"  #: name of a caller that has no identity, in UTF-8
+USER = "tiflow-user-bin"  #: name of a caller in an insecure cluster, in UTF-8
 UPLOADS_MAX = 32
 KNOWN_MAX = 4_096  #: certificates whose principal is cached
 
@@ -51,7 +51,8 @@ class Connections:
         self.by_proof = lru_cache(KNOWN_MAX)(self._by_proof)
 
     def identify(self, context: Any, metadata: Mapping[str, Any]) -> Principal | None:
-        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`."""
+        """Return the caller; None if its connection proves nothing. Raises the errors of `Tls.identify`
+        and `LocalKey.identify`."""
         if not self.uses_tls:
             agent = metadata.get("user-agent", "")
             return self.by_proof(agent) if MARK in agent else None

@@ -362,12 +362,10 @@ class History(_message.Message):
     def __init__(self, id: _Optional[str] = ..., after: _Optional[int] = ...) -> None: ...
 
 class Access(_message.Message):
-    __slots__ = ("is_required", "revoked_revision")
-    IS_REQUIRED_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("revoked_revision",)
     REVOKED_REVISION_FIELD_NUMBER: _ClassVar[int]
-    is_required: bool
     revoked_revision: int
-    def __init__(self, is_required: bool = ..., revoked_revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, revoked_revision: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("placement", "job_id", "job_uid", "group", "start", "stop", "attempt", "items", "left", "tentative", "traceparents", "secrets", "project", "failures", "job_key")

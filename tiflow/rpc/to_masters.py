@@ -79,7 +79,7 @@ class MasterChannel:
         timeout_s: Time after which a call fails if no master answers.
         refused_s: Time after which a call fails if all masters refuse the connection. Default: `timeout_s`.
         tls: Certificates for TLS. Default: the CA whose fingerprint is in the token, if it has one.
-        token: See `ClientToken`. A client whose certificate has a role uses only a token that is given here.
+        token: See `ClientToken`. A client with a certificate uses only a token that is given here.
         token_file: The file with the token of `context`.
         context: Name of the context that has these settings, if any.
         anonymous: Whether to send no token, not even one that is saved or in the environment.
@@ -101,9 +101,9 @@ class MasterChannel:
         self.timeout_s = timeout_s
         self.refused_s = timeout_s if refused_s is None else refused_s
         self.given_tls = self._tls = tls  #: without the CA that a token names
-        has_role = tls is not None and tls.cert_path and tls.checks_masters
+        has_certificate = tls is not None and tls.cert_path
         self.context = context
-        uses_token = token or token_file or not (has_role or anonymous)
+        uses_token = token or token_file or not (has_certificate or anonymous)
         self._token = ClientToken(addresses, token, context=context, file=token_file) if uses_token else None
         self._fingerprint = self._token.authority() if self._token and tls is None else ""
         self._name = () if self.uses_tls else ((USER, own_name().encode()),)

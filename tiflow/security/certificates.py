@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from tiflow.base.values import show
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from tiflow.security.files import write_file
-from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, UNVERIFIED, Principal, from_uri, to_uri
+from tiflow.security.principal import DEFAULT_CLUSTER, MASTER, Principal, from_uri, to_uri
 from tiflow.security.tls import MASTER_HOST, names_of
 
 CA: Final = "ca"
@@ -110,21 +110,24 @@ class Authority:
             raise InvalidArgument(f"--host: must be given at most {HOSTS_MAX} times, got {len(hosts)}")
         _check_not_reserved("NAME", principal.name)
         names = [_general_name(host) for host in dict.fromkeys(hosts)]
-        names += [x509.DNSName(MASTER_HOST)] * (principal.kind == MASTER)
-        names += [x509.UniformResourceIdentifier(to_uri(principal, self._cluster))] * (principal.kind != UNVERIFIED)
+        if principal.kind == MASTER:
+            names.append(x509.DNSName(MASTER_HOST))
+        names.append(x509.UniformResourceIdentifier(to_uri(principal, self._cluster)))
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, principal.name[:64])])
         usage = {key: key == "digital_signature" for key in _KEY_USAGES}
-        # without hosts it must not be a server's, because the common name would count as its host
-        uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * bool(hosts)]
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if (
+            hosts
+        ):  # without hosts it must not be a server's certificate, because the common name would count as a host
+            uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = (
             _builder(subject, self.certificate.subject, public_key, validity, principal.issued_at_ms)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.KeyUsage(**usage), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(self._key_identifier(), critical=False)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
         )
-        if names:
-            builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
     def issue(self, directory: Path, stem: str, principal: Principal, hosts: Sequence[str], days: int) -> Paths:
@@ -175,13 +178,14 @@ def load_public_key(data: bytes) -> ec.EllipticCurvePublicKey:
     raise InvalidArgument("public_key: must be a key of the curve P-256, as DER")
 
 
-def principal_of(certificate: x509.Certificate) -> tuple[str, Principal]:
-    """Return the cluster and the principal that a certificate names; without one valid URI, "" and UNVERIFIED."""
+def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
+    """Return the cluster and the principal that a certificate names; None unless it has exactly one valid URI."""
     names = _extension(certificate, x509.SubjectAlternativeName) or ()
-    found = [
-        one for name in names if isinstance(name, x509.UniformResourceIdentifier) if (one := from_uri(name.value))
-    ]
-    cluster, principal = found[0] if len(found) == 1 else ("", Principal(UNVERIFIED, common_name(certificate)))
+    parsed = [from_uri(name.value) for name in names if isinstance(name, x509.UniformResourceIdentifier)]
+    found = [one for one in parsed if one is not None]
+    if len(found) != 1:
+        return None
+    cluster, principal = found[0]
     mark, issued_at_ms = divmod(certificate.serial_number >> 80, 1 << 48)
     if mark != _SERIAL_MARK:
         issued_at_ms = int(certificate.not_valid_before_utc.timestamp()) * 1_000

@@ -6,9 +6,6 @@ from pathlib import Path
 
 from tiflow.base.files import sync_directory
 
-#: an empty file in the data directory of each master, unless an older release has created the directory
-AUTH_REQUIRED = "auth-required"
-
 
 def config_dir() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "tiflow")

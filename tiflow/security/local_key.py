@@ -9,9 +9,9 @@ from typing import Any, Self
 from msgspec import Struct
 
 from tiflow.base.values import is_loopback
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, Unauthenticated
 from tiflow.security.files import config_dir, write_file
-from tiflow.security.principal import UNVERIFIED, Principal
+from tiflow.security.principal import Principal
 
 MARK = "tiflow-process/"  #: begins the proof in the user agent, the only header that gRPC adds to all calls
 KEY_BYTES = 32
@@ -25,21 +25,11 @@ class LocalKey(Struct, frozen=True, tag=True):
     name: str
 
     @classmethod
-    def load(cls, kind: str, name: str, data_dir: str = "") -> Self:
-        """Create the key of this user if there is none. Raises FailedPrecondition.
-
-        A service without a home gets a key in `data_dir`. Only a cluster that accepts old callers works with that."""
+    def load(cls, kind: str, name: str) -> Self:
+        """Create the key of this user if there is none. Raises FailedPrecondition."""
         path = (config_dir() / "local-key").absolute()
         try:
-            try:
-                _create(path)
-            except OSError as error:
-                if not data_dir:
-                    raise
-                import structlog
-
-                structlog.get_logger().warning("local_key_not_shared", reason=_unusable(path, error))
-                _create(path := Path(data_dir, "local-key").absolute())
+            _create(path)
         except OSError as error:
             raise FailedPrecondition(_unusable(path, error)) from None
         return cls(str(path), kind, name)
@@ -53,12 +43,15 @@ class LocalKey(Struct, frozen=True, tag=True):
         return [("grpc.secondary_user_agent", f"{MARK}{claim}/{self._signature(claim, port)}")]
 
     def identify(self, user_agent: str, ports: tuple[str, ...]) -> Principal:
-        """Return the process that has called one of these ports; UNVERIFIED if its proof is wrong."""
+        """Return the process that has called one of these ports. Raises Unauthenticated if its proof is wrong."""
         claim, _, signature = user_agent.partition(MARK)[2].rpartition("/")
         if user_agent.isascii() and any(hmac.compare_digest(signature, self._signature(claim, one)) for one in ports):
             kind, _, name = claim.partition("/")
             return Principal(kind, name, proof="local")
-        return Principal(UNVERIFIED, "process", proof="local")
+        raise Unauthenticated(
+            "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
+            "one user, or use certificates (docs/certificates.md)"
+        )
 
     def _signature(self, claim: str, port: str) -> str:
         return hmac.digest(_key(self.path), f"{port}/{claim}".encode(), "sha256").hex()
@@ -69,7 +62,7 @@ class LocalKey(Struct, frozen=True, tag=True):
     def context(self, *, server_side: bool) -> None:
         return None
 
-    def master_host(self, host: str) -> None:
+    def master_host(self) -> None:
         return None
 
     def is_for(self, context: Any, host: str) -> bool:

@@ -10,7 +10,7 @@ from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.spec.rules import check_id
 
 MASTER, EXECUTOR, USER, TASK = "master", "executor", "user", "task"
-#: a caller without a proof in a cluster that asks for none: it is insecure, or was upgraded and is not closed yet
+#: any caller of a master that runs with `insecure`. No other master accepts this kind
 UNVERIFIED: Final = "unverified"
 
 ROLES: Final = ("viewer", "submitter", "operator", "admin")  #: each includes those before it

@@ -168,7 +168,6 @@ RIGHTS: Final = {
     "ListTokens": _ADMINISTER,
     "RevokeToken": _ADMINISTER,
     "RevokeCertificates": _ADMINISTER,
-    "RequireAuth": _ADMINISTER,
     "GetAuthority": _ADMINISTER,
     "IssueCertificate": Right(also=(EXECUTOR, JOIN), joins=True),
     "AdmitMaster": Right(joins=True, is_audited=True),

@@ -28,7 +28,7 @@ from tiflow.base.grpc_channel import new_channel
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security import guest
 from tiflow.security.local_key import LocalKey
-from tiflow.security.principal import MASTER, UNVERIFIED, Principal
+from tiflow.security.principal import MASTER, Principal
 
 if TYPE_CHECKING:  # cryptography and structlog are slow to import, and clients without TLS need neither
     from cryptography import x509
@@ -43,6 +43,10 @@ CHECK_S_MAX = 1.0  #: time limit for the connection, and for the handshake, when
 _WRONG_TIME = 9, 10  #: OpenSSL's codes for a certificate that is not valid yet, or has expired
 #: words in gRPC's descriptions of connections that failed because of a certificate
 _CERTIFICATE_WORDS = ("handshake", "verification check", "certificate", "ssl server name", "peer name")
+_NO_ROLE = (
+    "has no role, because it lacks a valid tiflow:// URI (docs/certificates.md); create one with `tiflow cert issue` "
+    "and --role or --kind"
+)
 
 
 class _Files(NamedTuple):
@@ -67,7 +71,6 @@ class Tls(Struct, tag=True, dict=True):
     cert_path: str = ""  #: certificate chain of this process; "": a client that has a token instead
     key_path: str = ""  #: private key of the certificate
     allowed_cn: tuple[str, ...] = ()  #: common names of clients that may call this process; (): all
-    checks_masters: bool = True  #: whether masters must have MASTER_HOST, which older certificates lack
     ca_pem: bytes = b""  #: trusted CAs that a master has shown; `ca_path` then only describes them for messages
 
     @classmethod
@@ -77,7 +80,8 @@ class Tls(Struct, tag=True, dict=True):
             return None
         tls = cls(ca_path, cert_path, key_path, tuple(allowed_cn))
         tls.check()
-        tls.checks_masters = not cert_path or tls.own()[1].kind != UNVERIFIED
+        if cert_path:
+            tls.own()
         return tls
 
     def own(self) -> tuple[str, Principal]:
@@ -117,7 +121,7 @@ class Tls(Struct, tag=True, dict=True):
     def _check_process(self, files: _Files, kind: str, host: str) -> Principal:
         self._check(files, host)
         own = self._owner(files)[1]
-        if own.kind not in (kind, UNVERIFIED):
+        if own.kind != kind:
             raise InvalidArgument(
                 f"cert-path = {self.cert_path}: is the certificate of {own}; create one with `tiflow cert issue DIR "
                 f"NAME --kind {kind} --host {host}`"
@@ -130,7 +134,7 @@ class Tls(Struct, tag=True, dict=True):
         """Return the caller that has used a certificate, which its intermediate ones may follow, in a handshake.
 
         Raises:
-            Unauthenticated: The CA has not signed it, or it belongs to another cluster.
+            Unauthenticated: The CA has not signed it, it has no role, or it belongs to another cluster.
             PermissionDenied: It is not in `allowed_cn`.
         """
         from tiflow.security.certificates import common_name, is_signed, principal_of
@@ -142,17 +146,21 @@ class Tls(Struct, tag=True, dict=True):
             raise PermissionDenied(
                 f"the common name of your certificate, {name}, is not in [security] cert-allowed-cn of the server"
             )
-        (cluster, principal), own_cluster = principal_of(chain[0]), self.own()[0]
-        if cluster and own_cluster and cluster != own_cluster:
+        owner = principal_of(chain[0])
+        if owner is None:
+            raise Unauthenticated(f"your certificate {_NO_ROLE}")
+        cluster, principal = owner
+        own_cluster, _ = self.own()
+        if cluster != own_cluster:
             raise Unauthenticated(f"your certificate is for the cluster {cluster}; use one for {own_cluster}")
         return principal
 
-    def master_host(self, host: str) -> str:
-        """Return the name that the certificate of a master on this host must have."""
-        return MASTER_HOST if self.checks_masters else host
+    def master_host(self) -> str:
+        """Return the name that the certificate of a master must have."""
+        return MASTER_HOST
 
     def channel_options(self, address: str, *, to_master: bool = True) -> list[tuple[str, str]]:
-        return [("grpc.ssl_target_name_override", MASTER_HOST)] if to_master and self.checks_masters else []
+        return [("grpc.ssl_target_name_override", MASTER_HOST)] if to_master else []
 
     def check(self, host: str | None = None) -> None:
         """Raise InvalidArgument unless the files are valid, match each other, and are valid for `host`, if given."""
@@ -256,7 +264,6 @@ class Tls(Struct, tag=True, dict=True):
         """
         if not any(word in details.lower() for word in _CERTIFICATE_WORDS):
             return ""
-        host = address.rpartition(":")[0].strip("[]")
         try:
             names = self._names_at(address)
         except ssl.SSLCertVerificationError as error:
@@ -269,16 +276,11 @@ class Tls(Struct, tag=True, dict=True):
             )
         except (OSError, ValueError, InvalidArgument):
             return " ".join(details.split())
-        if any(covers(name, self.master_host(host)) for name in names):
+        if any(covers(name, MASTER_HOST) for name in names):
             return " ".join(details.split())
-        if self.checks_masters:
-            return (
-                f"the certificate of {address} is not that of a master; check the address, or renew the certificate "
-                "of this master (`tiflow cert issue --kind master`)"
-            )
         return (
-            f"the certificate of {address} is valid for {', '.join(names) or 'no host'}, not for {host}; use one of "
-            f"its hosts, or create a certificate for {host} (`tiflow cert issue --host {host}`)"
+            f"the certificate of {address} is not that of a master; check the address, or renew the certificate of "
+            "this master (`tiflow cert issue --kind master`)"
         )
 
     def _names_at(self, address: str) -> list[str]:
@@ -346,7 +348,10 @@ class Tls(Struct, tag=True, dict=True):
     def _owner(self, files: _Files) -> tuple[str, Principal]:
         from tiflow.security.certificates import principal_of
 
-        return principal_of(_certificates("cert-path", self.cert_path, files.chain)[0])
+        owner = principal_of(_certificates("cert-path", self.cert_path, files.chain)[0])
+        if owner is None:
+            raise InvalidArgument(f"cert-path = {self.cert_path}: {_NO_ROLE}")
+        return owner
 
     def _read(self) -> _Files:
         ca = self.ca_pem or _read("ca-path", self.ca_path)

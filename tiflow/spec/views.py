@@ -439,7 +439,7 @@ class MasterInfo(Struct, frozen=True):
     executor_clocks_ms: dict[str, int] = {}  #: the same by name, for the ten executors of a leader that differ most
     format: int = 0  #: newest format of the log that its release supports; 0 if it does not report it
     finalize_in_ms: int | None = None  #: time left of its ``finalize-after`` during an upgrade; None: never
-    #: "required"; "insecure"; until `tiflow cluster require-auth`, "optional" or "old certificate"
+    #: "required" if callers need a token or a certificate, or "insecure"
     auth: str = ""
     data_bytes: int | None = None  #: data of jobs and clients in its store; None if unknown
     leaders: tuple[tuple[int, str, Millis], ...] = ()  #: (term, name, time) of the last leaders that it has followed

@@ -47,7 +47,7 @@ class Raft(Struct, frozen=True):
 
 
 class Caller(Struct, frozen=True):
-    """`kind` is user, task, executor, master, or unverified if the cluster asks for no proof. The role is limited to
+    """`kind` is user, task, executor, master, or unverified if the cluster is insecure. The role is limited to
     `projects`, unless that is empty. `proof` is token, certificate, task, or empty."""
 
     name: str

@@ -20,7 +20,7 @@ from tiflow import chaos
 from tiflow.config.executor import PASS_ENV, ExecutorConfig, load_executor
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, load_master
-from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.security import tokens
 from tiflow.security.tls import MASTER_HOST
 
@@ -237,7 +237,7 @@ def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(insta
 
 
 def test_masters_accept_the_generated_keys_and_tokens(installed: Manifests, tmp_path: Path):
-    identity = Identity(master_settings(installed, tmp_path))
+    identity = MasterIdentity(master_settings(installed, tmp_path))
 
     assert identity.auth == "required"
     roles = {token.digest: token.role for token in identity.configured}

@@ -8,7 +8,6 @@ from pathlib import Path
 from tests.support.cluster import Cluster, eventually
 from tiflow.master.archive import backup
 from tiflow.sched.state.commands import FORMAT
-from tiflow.security.files import AUTH_REQUIRED
 
 NEWER = f"import tiflow.sched.state.commands as commands; commands.FORMAT = {FORMAT + 1}"
 KEPT = list(range(30))
@@ -130,7 +129,6 @@ def test_clusters_and_restores_neither_see_nor_delete_the_data_of_each_other(
 
     def restore() -> None:
         backup.restore([tmp_path / "backup"], master / "raft", name=address, members=(address,))
-        (master / AUTH_REQUIRED).touch()
 
     saved = run("saved", 1)
     cluster.cli("cluster", "backup", str(tmp_path / "backup"), check=True)

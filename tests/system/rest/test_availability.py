@@ -1,31 +1,10 @@
-"""The REST API for callers without a token, and while masters are dead."""
-
-import ssl
+"""The REST API while masters are dead."""
 
 import pytest
 
 from tests.api.test_rest import BODIES, EACH
 from tests.support.cluster import eventually
 from tests.support.rest import WAITS, Http
-from tiflow.security import certificates
-from tiflow.security.principal import UNVERIFIED, Principal
-from tiflow.security.tls import Tls
-
-
-@pytest.mark.parametrize("tls", [False, True])
-def test_old_callers_work_until_a_proof_is_required(new_cluster, tls: bool):
-    cluster = new_cluster(masters=1, executors=0, tls=tls, master_config={"security": {"accept-old-callers": True}})
-    old = prometheus = Http(address := cluster.http_addresses["m1"])
-    if tls:
-        certificate = Tls(*certificates.issue(cluster.certificates, Principal(UNVERIFIED, "old"), [], days=1))
-        old = Http(address, certificate.context(server_side=False))
-        prometheus = Http(address, ssl.create_default_context(cafile=certificate.ca_path))
-        assert prometheus.send("GET", "jobs")[0] == 401
-
-    assert old("GET", "whoami").items() >= {"name": "old" if tls else "127.0.0.1", "role": "admin"}.items()
-    prometheus("GET", "/metrics")
-    cluster.client().require_auth()
-    assert [old.send("GET", "whoami")[0], prometheus.send("GET", "/metrics")[0]] == [401, 401]
 
 
 @pytest.mark.tier(1)

@@ -14,7 +14,7 @@ import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.support.principals import named
+from tests.support.principals import issue_without_role, named
 from tests.system.security.test_rights import ALLOWED, PATHS, Callers, is_refused
 from tiflow.errors import PermissionDenied
 from tiflow.rpc import api
@@ -22,7 +22,6 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import TICKET
 from tiflow.rpc.server import UPLOADS_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
-from tiflow.security.principal import UNVERIFIED, Principal
 from tiflow.security.signed import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
 from tiflow.spec.job_file import parse_job
@@ -68,8 +67,9 @@ def test_the_port_of_an_executor_serves_masters_and_tickets(callers: Callers):
     forged = sign_ticket(b"x" * 32, Ticket(job.uid, 1 << 50, 1 << 50))
 
     assert served(callers, callers.certificate(named("m9")), b"", job.uid) == set(METHODS)
-    for principal in (named("ops"), named("e9"), Principal(UNVERIFIED, "old")):
+    for principal in (named("ops"), named("e9")):
         assert not served(callers, callers.certificate(principal), b"", job.uid)
+    assert not served(callers, issue_without_role(callers.cluster.certificates, ["127.0.0.1"]), b"", job.uid)
     assert not served(callers, callers.guest, forged, job.uid)
     assert served(callers, callers.guest, ticket, job.uid) == READING
     assert served(callers, callers.guest, ticket, other.uid) == {"Identify"}

@@ -14,11 +14,11 @@ import pytest
 from tests.support.cluster import Cluster, eventually
 from tests.support.event_stream import parse
 from tests.support.ports import free_port
-from tests.support.principals import named
+from tests.support.principals import issue_without_role, named
 from tests.support.rest import WAITS
 from tests.system.security.test_rights import Callers
 from tiflow.security import certificates
-from tiflow.security.principal import ROLES, UNVERIFIED, Principal
+from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls
 from tiflow.security.tokens import new_token
@@ -125,7 +125,7 @@ def test_a_caller_without_a_valid_proof_gets_only_probes_and_the_login_page(web:
         "revoked": revoked,
         "expired": expired,
         "revoked certificate": callers.certificate(named("fired")),
-        "old certificate": callers.certificate(Principal(UNVERIFIED, "old")),
+        "certificate without a role": issue_without_role(callers.cluster.certificates, ["127.0.0.1"]),
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
     web.admin.tokens.revoke(revoked)

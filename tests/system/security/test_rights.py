@@ -15,12 +15,12 @@ from msgspec.structs import fields, replace
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.support.principals import named
+from tests.support.principals import issue_without_role, named
 from tiflow.raft import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.security import certificates
-from tiflow.security.principal import ROLES, UNVERIFIED, Principal
+from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
@@ -40,7 +40,7 @@ ALLOWED = {
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
-    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
+    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement",
@@ -119,7 +119,7 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
         "expired": expired,
         "revoked": revoked,
         "revoked certificate": callers.certificate(named("fired")),
-        "old certificate with the host of the masters": callers.certificate(Principal(UNVERIFIED, "old")),
+        "no role, but the host of the masters": issue_without_role(callers.cluster.certificates, ["127.0.0.1"]),
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
     ahead = callers.certificate(Principal("user", "hasty", "admin", issued_at_ms=2**46))

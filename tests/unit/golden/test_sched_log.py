@@ -62,7 +62,6 @@ from tiflow.sched.state.commands import (
     PutSecret,
     RecordSteps,
     RegisterExecutor,
-    RequireAuth,
     RerunLost,
     RestoreJob,
     ResumeJob,
@@ -583,7 +582,7 @@ class Recorder:
         new, in_file = AccessToken("new", b"2", "e7", "join"), replace(old, id="file", is_in_file=True)
         self.propose(AddToken(old), RevokeToken(in_file), AddToken(new), AddToken(replace(new, digest=b"3")))
         self.propose(UseToken("new", b"a"), UseToken("new", b"b"), RevokeToken(new), AddToken(new))
-        self.propose(RevokeCertificates("e7", ("new",)), RequireAuth())
+        self.propose(RevokeCertificates("e7", ("new",)))
         joiner = AdmitExecutor(JoinedExecutor("stranger", "10.0.0.8", b"key"))
         self.propose(joiner, OpenJoining(1 << 42, ("m2:1",)), joiner, joiner, CloseJoining("a reason"), joiner)
         secret = Secret("default/db", "key", b"sealed", "admin", 1)

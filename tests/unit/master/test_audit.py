@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tiflow.config.security import AuditConfig
 from tiflow.master.auth import audit as module
-from tiflow.master.auth.audit import Audit
+from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.audit_files import AuditFiles, Entry
 from tiflow.security.audit import UNKNOWN, check_chain, decode_line
 from tiflow.security.principal import STRANGER, USER, Principal
@@ -83,12 +83,12 @@ def test_an_append_only_log_continues(tmp_path: Path, rest: bytes):
     assert decode_line(lines_of(tmp_path)[-1]).number == 2
 
 
-async def read(audit: Audit) -> list[bytes]:
+async def read(audit: AuditLog) -> list[bytes]:
     return b"".join([part.data async for part in audit.read(0)]).splitlines()
 
 
 async def test_a_flood_of_refusals_is_counted(tmp_path: Path):
-    audit = Audit("m1", AuditFiles(tmp_path, "m1", AuditConfig()), lambda: (1, 2))
+    audit = AuditLog("m1", AuditFiles(tmp_path, "m1", AuditConfig()), lambda: (1, 2))
     for number in range(30_000):
         audit.record(STRANGER, f"10.0.0.{number % 2 * (number % 251)}", "GetJob", "UNAUTHENTICATED", str(number))
     for number in range(300):
@@ -107,7 +107,7 @@ async def test_lines_wait_for_a_full_disk_and_a_loss_is_recorded(tmp_path: Path,
     monkeypatch.setattr(module, "QUEUE_MAX", 3)
     monkeypatch.setattr(module, "RETRY_S", 0)
     files = AuditFiles(tmp_path, "m1", AuditConfig())
-    audit = Audit("m1", files, lambda: (1, 2))
+    audit = AuditLog("m1", files, lambda: (1, 2))
     (tmp_path / "audit.log").symlink_to("/dev/full")
     for number in range(5):
         audit.record(OPS, "::1", "DeleteJob", "OK", str(number))

@@ -47,7 +47,6 @@ WRITES = {
     "DeleteSecret",
     "WriteSecretKey",
     "RevokeCertificates",
-    "RequireAuth",
     "AdmitMaster",
     "CloseJoining",
     "DeleteCheckpoint",

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from tests.support.principals import named
+from tests.support.principals import issue_without_role, named
 from tiflow import Client
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import DAYS
@@ -274,6 +274,16 @@ def test_the_public_key_of_guests_signs_nothing(tls: Tls, tmp_path: Path, serve:
 )
 def test_a_wrong_uri_grants_nothing(path: str):
     assert from_uri(f"tiflow://default/{path}") is None
+
+
+def test_a_process_does_not_start_with_a_certificate_that_has_no_role(tmp_path: Path):
+    certificates.create_authority(tmp_path, days=1)
+    roleless = issue_without_role(tmp_path, ["127.0.0.1"])
+
+    with pytest.raises(InvalidArgument, match=r"roleless\.pem: has no role.*--role or --kind"):
+        Tls.given(roleless.ca_path, roleless.cert_path, roleless.key_path)
+    with pytest.raises(InvalidArgument, match="has no role"):
+        roleless.check_process("master", "127.0.0.1")
 
 
 def test_a_star_matches_exactly_one_label():

@@ -189,9 +189,6 @@ def security(facts: Facts) -> Iterator[Result]:
         if master.auth == "insecure":
             text, remedy = "anyone who reaches its port can run code", "remove --insecure; see `tiflow cert --help`"
             yield Result("security", WARN, text, remedy, MASTER, master.name)
-        elif master.auth not in ("", "required"):
-            text, remedy = "accepts callers without a role", "after the upgrade, run `tiflow cluster require-auth`"
-            yield Result("security", WARN, text, remedy, MASTER, master.name)
 
 
 CHECKS = (connection, credentials, quorum, peers, executors, metadata, versions, security)

@@ -12,7 +12,7 @@ from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
 from tiflow.rpc.floods import Floods
 from tiflow.rpc.server import Connections, Uploads
 from tiflow.security import rights
-from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, USER, VIEWER, Principal
+from tiflow.security.principal import EXECUTOR, MASTER, USER, VIEWER, Principal
 from tiflow.security.signed import Ticket, read_ticket
 
 _READER, _MEMBER = Principal(USER, "with a ticket", VIEWER), Principal(EXECUTOR, "with a ticket")
@@ -28,15 +28,14 @@ class Gate:
         self._uid = uid.encode()
         self._connections = connections
         self._is_insecure = is_insecure
-        self._access = pb.Access(is_required=True)
-        self._is_closed = False  #: whether a leader has required authentication, which is permanent
+        self._revoked_revision = 0
         self._leader_ms = 0
         self._uploads = Uploads(), Uploads()  #: of readers, who can also read through a master, and of members
         self._following: dict[asyncio.Timeout, Ticket] = {}
 
     def take_access(self, access: pb.Access) -> None:
-        self._access = access
-        self._is_closed |= access.is_required
+        """End the tickets that the leader issued before its last revocation."""
+        self._revoked_revision = access.revoked_revision
         self._end_invalid()
 
     def take_time(self, leader_ms: int) -> None:
@@ -78,7 +77,7 @@ class Gate:
         if self._is_trusted(context, metadata):
             return None
         if (ticket := read_ticket(self.key, metadata.get(TICKET, b""))) is None:
-            raise Unauthenticated("an executor serves only masters, and callers with a ticket; upgrade the client")
+            raise Unauthenticated("an executor serves only masters, and callers with a ticket from the leader")
         if not self._is_valid(ticket):
             raise Unauthenticated(_ENDED)
         return ticket
@@ -87,12 +86,7 @@ class Gate:
         if self._is_insecure:
             return True
         connected = self._connections.identify(context, metadata)
-        if connected is not None and connected.kind == MASTER:
-            return True
-        if self._is_closed or self._access.is_required:
-            return False
-        # during an upgrade, as before it
-        return not self._connections.uses_tls or (connected is not None and connected.kind in (UNVERIFIED, EXECUTOR))
+        return connected is not None and connected.kind == MASTER
 
     async def _read(self, method: str, context: Any, ticket: Ticket) -> Any:
         """Return the request, if the ticket allows it."""
@@ -107,7 +101,7 @@ class Gate:
         return request
 
     def _is_valid(self, ticket: Ticket) -> bool:
-        return ticket.expires_at_ms > self._leader_ms and ticket.revoked_revision >= self._access.revoked_revision
+        return ticket.expires_at_ms > self._leader_ms and ticket.revoked_revision >= self._revoked_revision
 
     def _end_invalid(self) -> None:
         for scope, ticket in self._following.items():

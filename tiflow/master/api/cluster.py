@@ -19,7 +19,7 @@ from tiflow.master.api.jobs import Service
 from tiflow.master.api.projects import changed, list_projects, project_info
 from tiflow.master.api.storage import StorageService
 from tiflow.master.auth.authorization import check_new
-from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.leader.leases import margin_s
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.replica.clocks import Clocks
@@ -88,7 +88,7 @@ class ClusterService:
         storage: StorageService,
         upgrade_timer: UpgradeTimer,
         activity: Activity,
-        identity: Identity,
+        identity: MasterIdentity,
         data_bytes: Callable[[], int],
     ) -> None:
         self._name = name

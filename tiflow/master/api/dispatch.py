@@ -31,8 +31,8 @@ from tiflow.master.auth.authorization import (
     subject_of,
     with_allowed_waiter,
 )
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.rate_limits import Allowance, Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import StateReader, current_principal, reads_stale
 from tiflow.rpc.api import (
     METHODS,
@@ -53,7 +53,7 @@ from tiflow.rpc.api import (
     encode,
     encode_request,
 )
-from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
+from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.rpc.to_peers import Channels, Metadata
 from tiflow.security import rights
@@ -77,7 +77,13 @@ class Api:
     subscribe: Subscribe
 
     def __init__(
-        self, name: str, reader: StateReader, channels: Channels, gate: Gate, limits: Limits, *services: object
+        self,
+        name: str,
+        reader: StateReader,
+        channels: Channels,
+        gate: GrpcGate,
+        limits: RateLimits,
+        *services: object,
     ) -> None:
         self.own = Caller(Principal(MASTER, name))  #: this master as a caller
         self.limits = limits
@@ -247,8 +253,8 @@ class Api:
 
 
 def on_behalf(master: str, caller: Caller) -> Metadata:
-    """Return the metadata with which a master forwards a call. Older leaders read only the name."""
-    return (FORWARDED, master), (USER, caller.name.encode()), (ON_BEHALF, encode((caller.principal, caller.peer)))
+    """Return the metadata with which a master forwards a call."""
+    return (FORWARDED, master), (ON_BEHALF, encode((caller.principal, caller.peer)))
 
 
 def method_name(kind: type[Request[Any]]) -> str:

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from tiflow.base.values import is_loopback
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
 from tiflow.master.auth.authentication import Authenticator
-from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.context import StateReader
 from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import api
@@ -31,7 +31,7 @@ class JoinService:
         self,
         reader: StateReader,
         proposer: Proposer,
-        identity: Identity,
+        identity: MasterIdentity,
         authenticator: Authenticator,
         hosts: Iterable[str],
         ttl_ms: int,

@@ -20,7 +20,7 @@ from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Una
 from tiflow.master.api.joining import calls_from
 from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
-from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.replica.proposer import Proposer
 from tiflow.raft.identity import read_identity
 from tiflow.raft.node import RaftNode
@@ -43,7 +43,7 @@ class OpenJoinService:
         self,
         config: MasterConfig,
         first_start: Founding | None,
-        identity: Identity,
+        identity: MasterIdentity,
         raft: RaftNode,
         machine: Machine,
         proposer: Proposer,

@@ -4,7 +4,7 @@ import asyncio
 import os
 
 from tiflow.errors import NotFound
-from tiflow.master.auth.audit import Audit
+from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.context import StateReader
 from tiflow.master.replica.proposer import Proposer
@@ -23,7 +23,7 @@ FETCH_S = 1.0  #: interval at which a master looks for keys that it lacks
 
 
 class SecretService:
-    def __init__(self, reader: StateReader, proposer: Proposer, keys: SecretKeys, audit: Audit) -> None:
+    def __init__(self, reader: StateReader, proposer: Proposer, keys: SecretKeys, audit: AuditLog) -> None:
         self._reader = reader
         self._proposer = proposer
         self._keys = keys

@@ -16,7 +16,7 @@ from tiflow.master.api.dispatch import Api
 from tiflow.master.api.jobs import Service
 from tiflow.master.api.session_relay import Relay
 from tiflow.master.auth.authorization import check_hello
-from tiflow.master.auth.gate import Gate
+from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.leader.term import LeaseNotEnded
 from tiflow.rpc import status, to_masters
 from tiflow.rpc import tiflow_pb2 as pb
@@ -46,7 +46,7 @@ class ServerCounts:
 class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves the methods of `rpc.api`."""
 
-    def __init__(self, api: Api, gate: Gate, counts: ServerCounts) -> None:
+    def __init__(self, api: Api, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
         self._api = api
         self._gate = gate
@@ -112,7 +112,7 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
     for those that cannot reach it."""
 
-    def __init__(self, service: Service, relay: Relay, gate: Gate, counts: ServerCounts) -> None:
+    def __init__(self, service: Service, relay: Relay, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
         self._service = service
         self._relay = relay
@@ -128,8 +128,8 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         caller = await self._gate.caller("Sessions/Session", context)
         try:
             leader = self._service.leader
-            is_auth_required = self._gate.authenticator.is_required
-            check_hello(self._service.state, caller.principal, first.hello, is_auth_required=is_auth_required)
+            self._gate.check_executor(context)
+            check_hello(self._service.state, caller.principal, first.hello)
             session = await leader.open_session(first.hello, caller)
             if not first.hello.incarnation:
                 self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", "OK", first.hello.name)

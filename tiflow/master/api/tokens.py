@@ -12,13 +12,13 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError
 from tiflow.master.api.dispatch import Api
 from tiflow.master.auth.authentication import Authenticator, wrong_token
-from tiflow.master.auth.identity import Identity
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.context import StateReader
 from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import api
-from tiflow.sched.state.commands import AddToken, RequireAuth, RevokeCertificates, RevokeToken
+from tiflow.sched.state.commands import AddToken, RevokeCertificates, RevokeToken
 from tiflow.sched.state.model import AccessToken
-from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, ROLES, Caller, Principal, check_role
+from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
@@ -26,7 +26,6 @@ from tiflow.spec.views import MasterInfo
 
 CHECK_S = 0.5  #: interval at which the proofs of open streams are checked
 SHARE_S = 0.1  #: interval of attempts to share the token of this master
-NAMED_MAX = 10
 
 log = structlog.get_logger()
 
@@ -36,7 +35,7 @@ class AccessService:
         self,
         reader: StateReader,
         proposer: Proposer,
-        identity: Identity,
+        identity: MasterIdentity,
         authenticator: Authenticator,
         ask_masters: Callable[[], Awaitable[Sequence[MasterInfo]]],
     ) -> None:
@@ -96,21 +95,7 @@ class AccessService:
             )
         return self._reader.state.access.revoked_names[request.name]
 
-    async def require_auth(self, request: api.RequireAuth, caller: Caller) -> None:
-        masters = [one for one in await self._ask_masters() if one.auth not in ("required", "optional")]
-        late = [f"master {one.name} ({one.auth or 'old or down'})" for one in masters]
-        sessions, names = self._reader.leader.sessions, self._reader.state.names
-        callers = {uid: one.caller.principal for uid, one in sessions.items() if one.key}
-        proven = {uid: one.name for uid, one in callers.items() if one.kind == EXECUTOR}
-        late += [f"executor {name}" for name, uid in names.items() if proven.get(uid) != name]
-        if late:
-            raise FailedPrecondition(
-                f"{len(late)} processes have not proven who they are: {', '.join(late[:NAMED_MAX])}; upgrade them, "
-                "renew their certificates, and restart them (docs/security.md)"
-            )
-        await self._revoke(RequireAuth())
-
-    async def _revoke(self, command: RevokeToken | RevokeCertificates | RequireAuth) -> Any:
+    async def _revoke(self, command: RevokeToken | RevokeCertificates) -> Any:
         leader = self._reader.leader
         reply = await self._proposer.propose(command)
         leader.orders.send_access()
@@ -131,8 +116,6 @@ class AccessService:
             try:
                 if token.revoked_at_ms:
                     await asyncio.to_thread(identity.renew_admin_token)
-                if self._reader.state.access.is_required and not identity.requires_auth:
-                    await asyncio.to_thread(identity.require_auth)
             except OSError as error:
                 log.error("access_file_not_written", throttle="access", reason=str(error))
             is_shared = token is not identity.admin or identity.is_insecure

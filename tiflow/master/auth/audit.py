@@ -34,7 +34,7 @@ READ_S_MAX = 600.0
 log = structlog.get_logger()
 
 
-class Audit:
+class AuditLog:
     """`position` returns the wall clock in milliseconds and the revision of the state."""
 
     def __init__(self, name: str, files: AuditFiles, position: Callable[[], tuple[int, int]]) -> None:
@@ -164,7 +164,7 @@ class Audit:
 class AuditService:
     """`address` is that of this master, and `masters` are those of all."""
 
-    def __init__(self, audit: Audit, address: str, masters: Collection[str], channels: Channels) -> None:
+    def __init__(self, audit: AuditLog, address: str, masters: Collection[str], channels: Channels) -> None:
         self._audit = audit
         self._address = address
         self._masters = masters

@@ -5,8 +5,8 @@ import hmac
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from tiflow.errors import FailedPrecondition, NotLeader, Throttled, Unauthenticated, Unavailable
-from tiflow.master.auth.identity import Identity
+from tiflow.errors import NotLeader, Throttled, Unauthenticated, Unavailable
+from tiflow.master.auth.identity import MasterIdentity
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Access, AccessToken, Placement
 from tiflow.security import signed, tokens
@@ -25,12 +25,6 @@ NO_LEADER_TO_ASK = (
     "admin-token in its data directory"
 )
 _TASK_ENDED = "the token of a task ends with its attempt; read TIFLOW_TOKEN_FILE again, or use a token of your own"
-_UNVERIFIED = {
-    "certificate": "your certificate has no role; set TIFLOW_TOKEN, or renew it with `tiflow cert issue` and "
-    "--role or --kind",
-    "local": "without certificates, masters and executors must have the same ~/.config/tiflow/local-key; run them as "
-    "one user, or use certificates (docs/certificates.md)",
-}
 
 
 class EndedToken(Unauthenticated):
@@ -48,7 +42,7 @@ class Authenticator:
     key_of: Callable[[str], bytes]
     ask_leader: Callable[[str], Awaitable[Principal]]  #: for a token that this master does not know, or not yet
 
-    def __init__(self, identity: Identity, machine: Machine, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, identity: MasterIdentity, machine: Machine, wall_ms: Callable[[], int]) -> None:
         self._identity = identity
         self._machine = machine
         self._wall_ms = wall_ms
@@ -59,10 +53,9 @@ class Authenticator:
         self._questions = 0
 
     @property
-    def is_required(self) -> bool:
-        """Whether callers without an identity are refused."""
-        identity = self._identity
-        return not identity.is_insecure and (identity.requires_auth or self._machine.state.access.is_required)
+    def is_insecure(self) -> bool:
+        """Whether the master runs with `insecure`, so that every caller may do anything."""
+        return self._identity.is_insecure
 
     @property
     def tokens(self) -> dict[str, AccessToken]:
@@ -92,17 +85,15 @@ class Authenticator:
         Args:
             token: Its token; "": none.
             connected: What its connection proves.
-            name: Its name if it needs no proof.
+            name: Its name in an insecure cluster.
         """
-        if token and not self._identity.is_insecure:
-            try:
-                return self.by_token(token) or await self._ask(token)
-            except Unauthenticated:
-                if self.is_required or self._identity.tls:
-                    raise
-        if connected is None and self._identity.tls:
+        if self.is_insecure:
+            return Principal(UNVERIFIED, name)
+        if token:
+            return self.by_token(token) or await self._ask(token)
+        if connected is None:
             raise Unauthenticated(NO_PROOF)
-        return self.check(connected or Principal(UNVERIFIED, name))
+        return self.check(connected)
 
     def by_token(self, text: str) -> Principal | None:
         """Return the principal of a token; None if this master does not know its id."""
@@ -175,8 +166,8 @@ class Authenticator:
 
     def _refusal(self, principal: Principal) -> str:
         proof = principal.proof
-        if principal.kind == UNVERIFIED and self.is_required:
-            return _UNVERIFIED.get(proof, NO_PROOF)
+        if principal.kind == UNVERIFIED and not self.is_insecure:
+            return NO_PROOF
         if principal.kind == MASTER:  # a wrong clock must not cut off its peers
             return ""
         if principal.kind == TASK:
@@ -198,8 +189,6 @@ class Authenticator:
         self._questions += 1
         try:
             return await self.ask_leader(token)
-        except FailedPrecondition:  # the leader has an older release
-            raise wrong_token() from None
         except NotLeader:
             raise Unavailable(NO_LEADER_TO_ASK) from None
         finally:

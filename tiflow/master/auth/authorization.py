@@ -157,19 +157,17 @@ def _check_has_inputs(state: State, executor: Principal, request: api.FindOutput
     raise PermissionDenied(f"no task with the outputs of group {request.group[:128]} is placed on {executor}")
 
 
-def check_hello(state: State, executor: Principal, hello: pb.Hello, *, is_auth_required: bool) -> None:
-    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any.
-
-    Until authentication is required, names are not proven anyway. An executor can then take the name in its new
-    certificate, and its running incarnation can go on and report under the former one."""
+def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
+    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any."""
     if executor.kind != EXECUTOR or executor.proof != "certificate":
         return
-    if hello.name != executor.name and (is_auth_required or not hello.incarnation):
+    if hello.name != executor.name:
         raise PermissionDenied(
             f"name = {hello.name[:128]}: is not the name in the certificate, {executor.name}; "
             f"{_how_to_keep(hello.name[:128])}"
         )
-    if is_auth_required and (known := state.executors.get(hello.uid)) is not None and known.name != hello.name:
+    known = state.executors.get(hello.uid)
+    if known is not None and known.name != hello.name:
         raise PermissionDenied(
             f"the data directory belongs to executor {known.name}, and the certificate to {executor.name}; "
             f"{_how_to_keep(known.name)}; or use an empty data directory, without the stored results and logs"

@@ -1,20 +1,21 @@
 """The gate of a master's gRPC port: each call gets a `Caller` here."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
 from typing import Any
 
 from msgspec import msgpack
 
-from tiflow.errors import PermissionDenied, Throttled, Unauthenticated
-from tiflow.master.auth.audit import Audit
+from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
+from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
 from tiflow.rpc.floods import Floods
 from tiflow.rpc.server import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
 from tiflow.security import rights, tokens
-from tiflow.security.principal import MASTER, STRANGER, TASK, UNVERIFIED, Caller, Principal
+from tiflow.security.local_key import MARK
+from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller, Principal
 from tiflow.security.tls import Tls
 
 REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller receives the reason
@@ -22,8 +23,8 @@ REASON_S = 0.2  #: a call ends this long before its deadline, so that the caller
 _decode_origin = msgpack.Decoder(tuple[Principal, str]).decode
 
 
-class Gate:
-    """`masters` are the addresses of all masters."""
+class GrpcGate:
+    """Finds out who makes a call, and records refusals in the audit log."""
 
     is_joining_open: Callable[[], bool]
 
@@ -31,16 +32,14 @@ class Gate:
         self,
         connections: Connections,
         authenticator: Authenticator,
-        audit: Audit,
+        audit: AuditLog,
         tls: Tls | None,
-        masters: Iterable[str],
     ) -> None:
         self.connections = connections
         self.authenticator = authenticator
         self.audit = audit
         self.floods = Floods()
         self._tls = tls
-        self._hosts = {address.rpartition(":")[0].strip("[]") for address in masters}
 
     async def caller(self, method: str, context: Any) -> Caller:
         """Return the caller, or the one for which a follower calls. Raises TiflowError."""
@@ -68,8 +67,6 @@ class Gate:
             if header and (token := tokens.from_header(header)):
                 principal = await self.authenticator.authenticate(token, None, name or peer)
                 self.authenticator.remember(header, principal)
-                if principal.kind == TASK and not self.authenticator.is_required:
-                    principal = self._as_before_upgrade(principal, context, metadata, name or peer)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)
             elif self._tls and method in rights.RIGHTS and rights.RIGHTS[method].joins:
@@ -78,12 +75,10 @@ class Gate:
                 principal = STRANGER
             else:
                 principal = await self.authenticator.authenticate("", None, name or peer)
-            if FORWARDED in metadata and self._is_master(principal, context):
+            if FORWARDED in metadata and principal.kind in (MASTER, UNVERIFIED):
                 forwarded = printable(metadata[FORWARDED]) or MASTER
                 if ON_BEHALF in metadata:
                     principal, peer = _origin(metadata[ON_BEHALF])
-                elif name:  # from a master of an older release
-                    principal = Principal(UNVERIFIED, name)
                 self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
         except asyncio.CancelledError:
             self.floods.refuse(context.peer())  # or a caller could stay undecided by hanging up
@@ -108,17 +103,14 @@ class Gate:
             self.audit.record(caller.principal, caller.peer, method, error.code)
             raise
 
-    def _as_before_upgrade(self, task: Principal, context: Any, metadata: dict[str, Any], name: str) -> Principal:
-        """A task gets its token without asking, which must not limit it while callers need none."""
-        if self._tls is None:
-            return Principal(UNVERIFIED, name)
-        connected = self.connections.identify(context, metadata)
-        return self.authenticator.check(connected) if connected else task
-
-    def _is_master(self, principal: Principal, context: Any) -> bool:
-        if principal.kind != UNVERIFIED:
-            return principal.kind == MASTER
-        return self._tls is None or any(self._tls.is_for(context, host) for host in self._hosts)
+    def check_executor(self, context: Any) -> None:
+        """Raise FailedPrecondition if an executor expects a proof from masters that are insecure and have none."""
+        metadata = dict(context.invocation_metadata() or ())
+        if self.authenticator.is_insecure and MARK in metadata.get("user-agent", ""):
+            raise FailedPrecondition(
+                "insecure = false: the masters run with --insecure, so this executor would refuse their calls; "
+                "start the executor with --insecure, too"
+            )
 
 
 def _origin(data: bytes) -> tuple[Principal, str]:

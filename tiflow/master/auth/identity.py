@@ -13,9 +13,9 @@ from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.sched.state.model import AccessToken
 from tiflow.security import tokens
-from tiflow.security.files import AUTH_REQUIRED, write_file
+from tiflow.security.files import write_file
 from tiflow.security.local_key import LocalKey
-from tiflow.security.principal import ADMIN, MASTER, UNVERIFIED, Principal
+from tiflow.security.principal import ADMIN, MASTER, Principal
 from tiflow.security.tls import Credentials, Tls
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ DAYS = 36_500
 log = structlog.get_logger()
 
 
-class Identity:
+class MasterIdentity:
     """Loads or creates the files. Raises TiflowError and OSError.
 
     Each master has an administrator's token of its own, which it accepts even before the cluster has formed.
@@ -41,17 +41,12 @@ class Identity:
         self._host = parse_address(config.advertise_addr, "advertise-addr")[0]
         self.is_insecure = security.insecure
         self.authority: Authority | None = None  #: None: this master signs nothing
-        self.tls = None if security.insecure else self._load_tls()
-        self.credentials: Credentials = self.tls or (
-            None if security.insecure else LocalKey.load(MASTER, config.name, config.data_dir)
-        )
-        self._has_old_certificate = bool(self.tls and self.tls.check_process(MASTER, self._host).kind == UNVERIFIED)
-        self.requires_auth = False
-        is_upgraded = (self._directory / "raft").exists() and not (self._directory / AUTH_REQUIRED).exists()
-        if self.tls:
-            self.tls.checks_masters = False
-        if not (is_upgraded or security.accept_old_callers):
-            self.require_auth()
+        self.tls = self._load_tls()
+        self.credentials: Credentials = self.tls
+        if self.tls is not None:
+            self.tls.check_process(MASTER, self._host)
+        elif not security.insecure:
+            self.credentials = LocalKey.load(MASTER, config.name)
         self.configured = tuple(
             _read(one.file, "security.tokens.file", one.name, one.role, one.projects) for one in security.tokens
         )
@@ -60,23 +55,7 @@ class Identity:
     @property
     def auth(self) -> str:
         """See `MasterInfo.auth`."""
-        if self.is_insecure or self.requires_auth:
-            return "insecure" if self.is_insecure else "required"
-        return "old certificate" if self._has_old_certificate else "optional"
-
-    def require_auth(self) -> None:
-        """Refuse callers without an identity, also after a restart, while the log is not applied yet."""
-        if self._has_old_certificate:
-            raise InvalidArgument(
-                f"cert-path = {self._config.security.cert_path}: does not say that it is a master's; renew it with "
-                f"`tiflow cert issue DIR NAME --kind master --host {self._host}`, or see accept-old-callers in "
-                "docs/security.md"
-            )
-        self.requires_auth = True
-        if self.tls:
-            self.tls.checks_masters = True
-        if not (self._directory / AUTH_REQUIRED).exists():
-            write_file(self._directory / AUTH_REQUIRED, b"")
+        return "insecure" if self.is_insecure else "required"
 
     def authority_digest(self) -> str:
         """Return the fingerprint of the CA that new tokens carry; "" without TLS."""
@@ -100,9 +79,11 @@ class Identity:
 
     def save_for_clients(self) -> None:
         """Put the token and the CA where the clients of this user look for them. Call it when the port is bound."""
-        self.remove_for_clients()  # of another cluster
+        self.remove_for_clients()  # the files of another cluster
+        if self.is_insecure:
+            return
         with suppress(OSError):  # the user of a service may have no home directory
-            for address in () if self.is_insecure else self._own_addresses():
+            for address in self._own_addresses():
                 if self.tls:
                     write_file(Path(tokens.saved_ca_path(address)), Path(self.tls.ca_path).read_bytes())
                 write_file(tokens.saved_token_path(address), (self._directory / ADMIN_TOKEN).read_bytes())
@@ -120,6 +101,8 @@ class Identity:
 
     def _load_tls(self) -> Tls | None:
         config, security = self._config, self._config.security
+        if security.insecure:
+            return None
         hosts = [parse_address(one, "addr")[0] for one in (config.addr, config.http_addr) if one]
         if not (security.ca_path or security.opens_join) and all(map(is_loopback, hosts)):
             return None

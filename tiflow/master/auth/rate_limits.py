@@ -72,7 +72,7 @@ class Allowance:
         return not (self._calls or self.uploads.count) and max(self._call_due_s, self._submission_due_s) <= now_s
 
 
-class Limits:
+class RateLimits:
     """The allowances of the active principals. Tokens with the same name share one, and so do the tasks of a
     project."""
 

@@ -10,12 +10,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
 from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.master.auth.authentication import EndedToken
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.rate_limits import Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.sched.state.commit import State
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
-from tiflow.security.principal import MASTER, METRICS, STRANGER, UNVERIFIED, Caller
+from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATES
@@ -23,7 +23,7 @@ from tiflow.web.session import take_token
 
 
 class WebGate:
-    def __init__(self, gate: Gate, limits: Limits, state: Callable[[], State]) -> None:
+    def __init__(self, gate: GrpcGate, limits: RateLimits, state: Callable[[], State]) -> None:
         self._connections, self._authenticator, self._audit = gate.connections, gate.authenticator, gate.audit
         self._limits = limits
         self._state = state
@@ -78,9 +78,8 @@ class WebGate:
         self._audit.record(STRANGER, _peer(scope), "HTTP with a foreign Host or Origin", PermissionDenied.code)
 
     def _is_open(self, row: str) -> bool:
-        """Prometheus needed no certificate before, so an upgraded cluster stays open to it until `require-auth`."""
-        right = rights.RIGHTS.get(row, rights.Right())
-        return right.is_open or (right.also == (METRICS,) and not self._authenticator.is_required)
+        right = rights.RIGHTS.get(row)
+        return right is not None and right.is_open
 
 
 def _body_bytes(scope: Scope) -> int:

@@ -52,14 +52,12 @@ class Orders:
         faults: Faults,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         traces: Traces | None = None,
-        is_auth_required: Callable[[], bool] = lambda: False,
         reveal: Reveal = lambda job, names, caller: {},
         keys: Container[str] | None = None,
     ) -> None:
         self.keys = keys  #: see `missing_secret`
-        self._is_auth_required = is_auth_required
         self._reveal = reveal
-        self._sent_access = is_auth_required(), machine.state.access.revoked_revision
+        self._sent_revocation = machine.state.access.revoked_revision
         self._traces = traces
         self._term = term
         self._machine = machine
@@ -102,13 +100,13 @@ class Orders:
             session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term, assignments=part)))
 
     def access(self) -> pb.Access:
-        revision = self._machine.state.access.revoked_revision
-        return pb.Access(is_required=self._is_auth_required(), revoked_revision=revision)
+        return pb.Access(revoked_revision=self._machine.state.access.revoked_revision)
 
     def send_access(self) -> None:
         """Tell executors of a revocation, which ends their tickets."""
-        if (now := (self._is_auth_required(), self._machine.state.access.revoked_revision)) != self._sent_access:
-            self._sent_access = now
+        revision = self._machine.state.access.revoked_revision
+        if revision != self._sent_revocation:
+            self._sent_revocation = revision
             self._spawn(self._send_access())
 
     async def _send_access(self) -> None:

@@ -109,7 +109,6 @@ class Leader:
         paused: Callable[[], bool] = lambda: False,
         trusts_clock: Callable[[], bool] = lambda: True,
         traces: Traces | None = None,
-        is_auth_required: Callable[[], bool] = lambda: False,
         reveal: Reveal = lambda job, names, caller: {},
         project_share: float = 1.0,
         secret_keys: Container[str] | None = None,
@@ -126,7 +125,6 @@ class Leader:
         self._results_bytes_max = results_bytes_max  #: 0: unlimited
         self._masters = masters
         self._archive = archive
-        self._is_auth_required = is_auth_required
         self._leases = Leases(ttl_s, stretch_s_max)
         self._turns = Turns()
         self.hold = HoldTimer(self._leases)
@@ -144,9 +142,7 @@ class Leader:
         self._grants: list[tuple[Session, pb.LeaseGrant]] = []
         self._grants_wait = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.orders = Orders(
-            term, machine, self.sessions, self._faults, self._spawn, traces, is_auth_required, reveal, secret_keys
-        )
+        self.orders = Orders(term, machine, self.sessions, self._faults, self._spawn, traces, reveal, secret_keys)
         self.placing = Placing(
             machine, proposer, self.sessions, self.orders, self._faults, self._is_placement_paused, self._spawn
         )
@@ -449,7 +445,7 @@ class Leader:
                     replaces=state.restored_from,
                     histories=[pb.History(id=one.id, after=one.after) for one in lineage],
                     # an open cluster may have clients of the previous release, which know only the top directory
-                    store_dir=f"cluster-{lineage[-1].id}" if state.histories or self._is_auth_required() else "",
+                    store_dir=f"cluster-{lineage[-1].id}",
                     incarnation=executor.incarnation,
                     term=self.term,
                     ttl_ms=int(self._ttl_s * 1_000),

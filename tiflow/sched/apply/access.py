@@ -12,7 +12,6 @@ from tiflow.sched.state.commands import (
     DeleteSecret,
     OpenJoining,
     PutSecret,
-    RequireAuth,
     RevokeCertificates,
     RevokeToken,
     UseToken,
@@ -69,10 +68,6 @@ def revoke_certificates(draft: Draft, command: RevokeCertificates) -> None:
     names = old | {command.name: max(state.wall_ms, old.get(command.name, 0) + 1)}
     names |= {f"{command.name}/{id}": state.wall_ms for id in command.join_tokens}
     draft.access = replace(draft.access, revoked_names=names, revoked_revision=state.revision)
-
-
-def require_auth(draft: Draft, _command: RequireAuth) -> None:
-    draft.access = replace(draft.access, is_required=True, revoked_revision=draft.state.revision)
 
 
 def open_joining(draft: Draft, command: OpenJoining) -> None:

@@ -570,12 +570,6 @@ class DeleteSecret(Record, frozen=True, tag=53):
     name: str
 
 
-class RequireAuth(Record, frozen=True, tag=51):
-    """Refuse callers without an identity, which a cluster of an older release accepts until then. Idempotent."""
-
-    since: ClassVar[int] = 5
-
-
 class OpenJoining(Record, frozen=True, tag=59):
     """Let executors join without a token, for at most an hour. Ignored if joining was ever opened or closed."""
 
@@ -665,7 +659,6 @@ AnyCommand: TypeAlias = (
     | RevokeToken
     | UseToken
     | RevokeCertificates
-    | RequireAuth
     | OpenJoining
     | CloseJoining
     | AdmitExecutor

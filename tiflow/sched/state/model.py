@@ -435,7 +435,6 @@ class Access(Record, frozen=True):
     #: certificates with this name are refused if they are not newer. NAME/ID: this token cannot join as NAME
     revoked_names: dict[str, Millis] = {}
     revoked_revision: int = 0  #: of the last command that took rights away
-    is_required: bool = False  #: see `RequireAuth`
     secrets: dict[str, Secret] = {}  #: by name
     open_join: OpenJoin | None = None  #: None: joining without a token was never opened or closed
 

@@ -133,8 +133,6 @@
 {{- $wanted := ternary "insecure" "tokens" .Values.security.insecure }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $masters }}
 {{- $running := "insecure" }}
-{{- $hasTls := eq (dig "readinessProbe" "httpGet" "scheme" "" (first .spec.template.spec.containers)) "HTTPS" }}
-{{- if $hasTls }}{{ $running = "old certificates" }}{{ end }}
 {{- range .spec.template.spec.volumes }}
 {{- if and (eq .name "keys") .projected }}{{ $running = "tokens" }}{{ end }}
 {{- end }}
