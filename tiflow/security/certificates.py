@@ -116,9 +116,7 @@ class Authority:
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, principal.name[:64])])
         usage = {key: key == "digital_signature" for key in _KEY_USAGES}
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if (
-            hosts
-        ):  # without hosts it must not be a server's certificate, because the common name would count as a host
+        if hosts:  # without hosts, a server could pass its common name off as its host
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = (
             _builder(subject, self.certificate.subject, public_key, validity, principal.issued_at_ms)
