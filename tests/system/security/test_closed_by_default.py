@@ -39,7 +39,7 @@ def test_an_insecure_cluster_accepts_any_caller_but_only_insecure_executors(
     new_cluster: Callable[..., Cluster], tmp_path: Path
 ):
     cluster = new_cluster(masters=1, executors=1, insecure=True)
-    assert anonymous_statuses(cluster) == [201, 200]
+    assert anonymous_statuses(cluster) == [200, 200]
     job = cluster.client().run_command(["echo", "hello"])
     job.wait()
     assert [chunk.data for chunk in job.logs()] == [b"hello\n"]
