@@ -6,10 +6,9 @@ from contextlib import asynccontextmanager
 from operator import attrgetter
 from typing import Any
 
-from tiflow.errors import PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import PermissionDenied, Unauthenticated, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
-from tiflow.rpc.floods import Floods
 from tiflow.rpc.server import Connections, Uploads
 from tiflow.security import rights
 from tiflow.security.principal import EXECUTOR, MASTER, USER, VIEWER, Principal
@@ -24,7 +23,6 @@ class Gate:
 
     def __init__(self, uid: str, key: bytes, connections: Connections, *, is_insecure: bool) -> None:
         self.key = key
-        self.floods = Floods()
         self._uid = uid.encode()
         self._connections = connections
         self._is_insecure = is_insecure
@@ -46,12 +44,7 @@ class Gate:
     @asynccontextmanager
     async def admit(self, method: str, context: Any) -> AsyncIterator[Any]:
         """Guard a call; see `GuardedServer`. A stream that follows output ends with its ticket."""
-        try:
-            ticket = self._identify(context)
-        except TiflowError:
-            self.floods.refuse(context.peer())
-            raise
-        self.floods.accept(context.peer())
+        ticket = self._identify(context)
         if ticket is None:
             yield None
             return

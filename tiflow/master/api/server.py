@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from tiflow import __version__
-from tiflow.daemon.connections import HANDSHAKE_S
+from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.turns import Turns
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.dispatch import Api
@@ -30,6 +30,7 @@ UNREACHABLE_MAX = 32  #: addresses in a Hello that are read
 SERVER_OPTIONS = [
     *to_masters.SERVER_OPTIONS,
     ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S * 1_000)),
+    ("grpc.max_connection_age_ms", int(GRPC_AGE_S * 1_000)),
     ("grpc.max_receive_message_length", 14 << 20),  # a batch of Raft: 4 MiB, and one more entry of 8 MiB
     ("grpc.max_send_message_length", 32 << 20),
 ]

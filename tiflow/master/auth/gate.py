@@ -11,7 +11,6 @@ from msgspec import msgpack
 from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
-from tiflow.rpc.floods import Floods
 from tiflow.rpc.server import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
 from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
@@ -38,21 +37,15 @@ class GrpcGate:
         self.connections = connections
         self.authenticator = authenticator
         self.audit = audit
-        self.floods = Floods()
         self._tls = tls
 
     async def caller(self, method: str, context: Any) -> Caller:
         """Return the caller, or the one for which a follower calls. Raises TiflowError."""
-        metadata, connection = dict(context.invocation_metadata() or ()), context.peer()
-        peer = host_of(connection)
-        principal, forwarded = self.authenticator.known(metadata.get(AUTHORIZATION, "")), ""
+        metadata = dict(context.invocation_metadata() or ())
+        peer, forwarded = host_of(context.peer()), ""
+        principal = self.authenticator.known(metadata.get(AUTHORIZATION, ""))
         if principal is None:
-            self.floods.begin(connection)
             principal, peer, forwarded = await self._identify(method, context, metadata, peer)
-        if principal == STRANGER and not forwarded:
-            self.floods.refuse(connection)  # a request to join proves nothing, so it must not excuse a flood
-        else:
-            self.floods.accept(connection)
         left_s = context.time_remaining()
         timeout_s = inf if left_s is None else max(0.0, left_s - REASON_S)
         return Caller(principal, peer, timeout_s, forwarded, accepts_stale=STALE in metadata)
@@ -80,12 +73,7 @@ class GrpcGate:
                 if ON_BEHALF in metadata:
                     principal, peer = _origin(metadata[ON_BEHALF])
                 self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
-        except asyncio.CancelledError:
-            self.floods.refuse(context.peer())  # or a caller could stay undecided by hanging up
-            raise
         except (Unauthenticated, PermissionDenied, Throttled) as error:
-            if not forwarded:
-                self.floods.refuse(context.peer())
             refused = error.principal if isinstance(error, EndedToken) else connected or STRANGER
             self.audit.record(refused, peer, method, error.code)
             raise
