@@ -1,6 +1,5 @@
 """The gate of a master's gRPC port: each call gets a `Caller` here."""
 
-import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
