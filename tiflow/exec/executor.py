@@ -150,9 +150,7 @@ class Executor:
         service = Server(self._context, self._runner.members, tls, self._startup.cgroup_mode)
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
-        server.add_generic_rpc_handlers((self._gate.floods,))
-        port = add_port(server, config.addr, tls)
-        if not port:
+        if not add_port(server, config.addr, tls):
             raise FailedPrecondition(
                 f"addr = {config.addr}: is in use by another process, or is not an address of this machine; use"
                 " another address (--addr)"
@@ -160,7 +158,6 @@ class Executor:
         if config.security.insecure:
             log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
         await server.start()
-        self._context.tasks.spawn(self._gate.floods.run(port))
         try:
             yield
         finally:
@@ -251,7 +248,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
     config, sandbox, data_dir = startup.config, startup.sandbox, startup.settings.data_dir
     credentials: Credentials = startup.tls
     if credentials is None and not config.security.insecure:
-        credentials = LocalKey.load(EXECUTOR, config.name, data_dir)
+        credentials = LocalKey.load(EXECUTOR, config.name)
     channels = Channels(credentials)
     ca_path = startup.tls.ca_path if startup.tls else ""
     return ExecutorContext(

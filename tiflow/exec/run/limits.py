@@ -22,7 +22,7 @@ class LimitEnforcer:
         self._guardian = context.guardian
         self._runner = runner
         self._threads_max = capacity.attempt_threads_max(config.limits.threads)
-        self._disk_bytes = config.limits.disk.bytes
+        self._disk_bytes = config.limits.disk.bytes if config.limits.disk else 0
         self._reserve_bytes = config.retention.disk_reserve.bytes
 
     async def run(self) -> None:
