@@ -15,7 +15,7 @@ from tests.support.cluster import Cluster
 from tests.support.event_stream import Subscriber
 from tests.support.rest import WAITS, Http
 from tests.unit.sched import support
-from tiflow.master.api.task_list import get_grid
+from tiflow.master.views.tasks import get_grid
 from tiflow.sched.state.model import CHUNK_TASKS, Ended
 
 Rows = list[tuple[str, float, float]]

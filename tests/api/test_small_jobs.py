@@ -13,7 +13,7 @@ from tiflow.client import pool_job
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
 import asyncio, os
-from tiflow.master.leader.term import Leader
+from tiflow.master.leader.leader import Leader
 propose = Leader._propose_events
 async def held(self, *arguments):
     while os.path.exists({hold!r}):

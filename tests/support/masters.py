@@ -4,7 +4,7 @@ from typing import Any
 
 import grpc
 
-from tiflow.master.api.dispatch import method_name
+from tiflow.master.server.requests import method_name
 from tiflow.rpc.api import METHODS, SERVICE, decode_request, encode
 
 

@@ -8,7 +8,7 @@ from tiflow.config.units import Duration
 from tiflow.errors import InvalidArgument
 
 VOTE_RETRY_MS = 300
-TTL_PER_STRETCH = 4  #: see `tiflow.master.leader.leases`; part of the session protocol
+TTL_PER_STRETCH = 4  #: see `tiflow.master.sessions.leases`; part of the session protocol
 
 
 class Timings(Struct, frozen=True, kw_only=True):

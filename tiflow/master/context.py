@@ -5,7 +5,7 @@ from contextvars import ContextVar
 
 from tiflow.errors import InvalidArgument, NotFound, NotLeader
 from tiflow.master.archive.archive import Archive
-from tiflow.master.leader.term import Leader
+from tiflow.master.leader.leader import Leader
 from tiflow.raft.node import RaftNode, ReadStart
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commit import State

@@ -24,20 +24,15 @@ from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
-from tiflow.master.api.cluster import ClusterService
-from tiflow.master.api.dispatch import Api
 from tiflow.master.api.hosts import HostService
-from tiflow.master.api.item_pages import Pages
 from tiflow.master.api.jobs import Service
 from tiflow.master.api.joining import JoinService
+from tiflow.master.api.masters import ClusterService
 from tiflow.master.api.members import FrameworkService
-from tiflow.master.api.metrics import Monitoring
 from tiflow.master.api.open_join import OpenJoinService
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.api.read_relay import ReadRelay
 from tiflow.master.api.secrets import SecretService
-from tiflow.master.api.server import SERVER_OPTIONS, ClientServer, SessionServer
-from tiflow.master.api.session_relay import Relay
 from tiflow.master.api.status import StatusService
 from tiflow.master.api.storage import StorageService
 from tiflow.master.api.tickets import TicketService
@@ -60,15 +55,20 @@ from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.blobs.replicator import Keeper
 from tiflow.master.events.event_log import EventLog
 from tiflow.master.events.feed import Feed, Status
-from tiflow.master.leader.session_input import session_handler
-from tiflow.master.leader.term import Leader
+from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.traces import Trace, Traces
 from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.comparison import Comparison
 from tiflow.master.replica.peers_change import check_same_peers
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.replica.upgrade import UpgradeTimer
+from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
+from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.requests import Api
+from tiflow.master.server.session_relay import Relay
+from tiflow.master.sessions.message_limits import session_handler
 from tiflow.master.views.failed_jobs import FailedJobs
+from tiflow.master.views.item_pages import Pages
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.meta.tables import open_engine
 from tiflow.meta.value_files import ValueFiles

@@ -18,7 +18,7 @@ from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 #: Jobs are archived while a file exists. Archives have several parts, and the state remembers two ids.
 PATCH = """
-import os, msgspec, tiflow.master.archive.archive as archive, tiflow.master.leader.term as leader
+import os, msgspec, tiflow.master.archive.archive as archive, tiflow.master.leader.leader as leader
 import tiflow.meta.records as records, tiflow.sched.apply.prune as prune
 due = archive.Archive._due
 archive.Archive._due = lambda *args: due(*args) if os.path.exists("archive-now") else None

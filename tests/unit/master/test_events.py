@@ -3,7 +3,7 @@
 import pytest
 from msgspec.msgpack import encode
 
-from tiflow.master.leader.task_events import task_event
+from tiflow.master.sessions.task_events import task_event
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX
 

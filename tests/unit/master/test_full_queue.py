@@ -9,10 +9,10 @@ import pytest
 
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
 from tiflow.errors import ResourceExhausted, Unavailable
-from tiflow.master.leader.session import UNSENT_BYTES_MAX, Session
-from tiflow.master.leader.term import BATCHES_PENDING_MAX, Leader
+from tiflow.master.leader.leader import BATCHES_PENDING_MAX, Leader
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.session import UNSENT_BYTES_MAX, Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import Place, PlaceTasks, RegisterExecutor, SubmitJob, TaskEvents, decode_entry

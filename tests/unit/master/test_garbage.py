@@ -20,7 +20,7 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.reports import convert as executors
 from tiflow.exec.run.commands import CannotStart, expand_command
 from tiflow.master.leader.dispatch import assignment
-from tiflow.master.leader.task_events import task_event
+from tiflow.master.sessions.task_events import task_event
 from tiflow.master.views import jobs
 from tiflow.master.views.jobs import first_error
 from tiflow.rpc import api

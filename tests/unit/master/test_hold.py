@@ -3,8 +3,8 @@
 from random import Random
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.leader.hold import HoldTimer
-from tiflow.master.leader.leases import Leases, margin_s
+from tiflow.master.sessions.hold import HoldTimer
+from tiflow.master.sessions.leases import Leases, margin_s
 from tiflow.sched.state.commands import FORMAT, SetFormat, SetHold
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.master.test_full_queue import Stage
 from tiflow.exec.net.pace import Pace
-from tiflow.master.leader.leases import Leases
+from tiflow.master.sessions.leases import Leases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import ExpireExecutor, SubmitJob
 from tiflow.sched.state.room import Room

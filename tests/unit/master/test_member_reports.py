@@ -6,7 +6,7 @@ from tests.unit.master.test_members import fail
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import place, start, submit
 from tiflow.master.leader.members import MemberTracker
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.model import Placement
 

@@ -11,7 +11,7 @@ from tests.unit.exec.test_member_protocol import until
 from tests.unit.sched.support import Cluster
 from tiflow.daemon import pacing as slices
 from tiflow.master.leader.members import MemberTracker
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import (
     ExpireExecutor,

@@ -12,11 +12,11 @@ from starlette.routing import Route
 from tests.support.metrics import samples
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.daemon.metrics import Page
-from tiflow.master.api.metrics import Monitoring, member_metrics
-from tiflow.master.leader.leases import Leases
-from tiflow.master.leader.session import Session
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
+from tiflow.master.server.metrics import Monitoring, member_metrics
+from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.session import Session
 from tiflow.raft.api import Member
 from tiflow.raft.node import RaftConfig, RaftNode
 from tiflow.rpc import tiflow_pb2 as pb

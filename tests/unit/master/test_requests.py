@@ -11,11 +11,10 @@ from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
 from tiflow.master.api.attempts import AttemptService
 from tiflow.master.api.blobs import BlobService
-from tiflow.master.api.cluster import ClusterService
-from tiflow.master.api.dispatch import Api, method_name
 from tiflow.master.api.hosts import HostService
 from tiflow.master.api.jobs import Service
 from tiflow.master.api.joining import JoinService
+from tiflow.master.api.masters import ClusterService
 from tiflow.master.api.members import FrameworkService
 from tiflow.master.api.open_join import OpenJoinService
 from tiflow.master.api.overview import OverviewService
@@ -27,6 +26,7 @@ from tiflow.master.api.tickets import TicketService
 from tiflow.master.api.tokens import AccessService
 from tiflow.master.auth.audit import AuditService
 from tiflow.master.events.event_log import EventLog
+from tiflow.master.server.requests import Api, method_name
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
 from tiflow.sched.state.commands import SetProject
 from tiflow.security.principal import Caller, Principal

@@ -1,4 +1,4 @@
-from tiflow.master.leader.session import OUTBOX_MAX, Session
+from tiflow.master.sessions.session import OUTBOX_MAX, Session
 from tiflow.rpc import tiflow_pb2 as pb
 
 

@@ -1,4 +1,4 @@
-"""The timing of a session. In a large cluster, the leader stretches it: see `tiflow.master.leader.leases`."""
+"""The timing of a session. In a large cluster, the leader stretches it: see `tiflow.master.sessions.leases`."""
 
 from random import Random
 

@@ -12,14 +12,14 @@ from msgspec import msgpack
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
-from tiflow.master.api.item_pages import Pages
 from tiflow.master.api.job_list import LIST_MAX
 from tiflow.master.api.jobs import Service
-from tiflow.master.api.task_list import list_tasks
 from tiflow.master.auth.redaction import shown_tasks
 from tiflow.master.views import attempts as views
 from tiflow.master.views.error_groups import job_errors
+from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.jobs import check_task
+from tiflow.master.views.tasks import list_tasks
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID

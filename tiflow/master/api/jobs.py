@@ -14,17 +14,17 @@ from tiflow.base.ids import is_new_id
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.master.api.job_list import LIST_MAX, list_jobs
-from tiflow.master.api.task_list import get_grid
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import DatabaseArchive
 from tiflow.master.auth.redaction import shown_spec, shown_steps
 from tiflow.master.context import StateReader, job_not_found
-from tiflow.master.leader.session import preparations
+from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.steps import step_page
-from tiflow.master.leader.term import Leader
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.session import preparations
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
 from tiflow.master.views.schedules import find_schedule
+from tiflow.master.views.tasks import get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api

@@ -11,7 +11,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import Service
 from tiflow.master.blobs.census import RISKS, Risk
-from tiflow.master.leader.term import Leader
+from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.failed_jobs import FailedJobs

@@ -7,9 +7,9 @@ from contextlib import suppress
 import grpc
 from msgspec.structs import asdict
 
-from tiflow.master.api.dispatch import on_behalf
 from tiflow.master.api.overview import OverviewService
 from tiflow.master.context import reads_stale
+from tiflow.master.server.requests import on_behalf
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.rpc.to_peers import Channels

@@ -4,10 +4,10 @@ import asyncio
 
 from tiflow.framework.port import MASTER, name_of
 from tiflow.master.api.outputs import find_outputs, reruns
-from tiflow.master.api.task_list import list_tasks
 from tiflow.master.auth.authentication import Authenticator
 from tiflow.master.context import StateReader
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.views.tasks import list_tasks
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import address_of
 from tiflow.security.principal import Caller

@@ -10,11 +10,11 @@ import structlog
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TiflowError
-from tiflow.master.api.dispatch import Api
 from tiflow.master.auth.authentication import Authenticator, wrong_token
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.context import StateReader
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.server.requests import Api
 from tiflow.rpc import api
 from tiflow.sched.state.commands import AddToken, RevokeCertificates, RevokeToken
 from tiflow.sched.state.model import AccessToken

@@ -29,7 +29,7 @@ from tiflow.spec.model import GroupSpec
 from tiflow.store.holder import machine
 
 if TYPE_CHECKING:
-    from tiflow.master.leader.term import Leader
+    from tiflow.master.leader.leader import Leader
 
 SWEEP_S = 1.0
 SWEEP_SHARE = 0.05  #: of the leader's time

@@ -3,8 +3,8 @@
 from contextlib import suppress
 
 from tiflow.errors import TiflowError
-from tiflow.master.leader.session import Session
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.session import Session
 from tiflow.sched.state.commands import NoteBuild
 from tiflow.sched.state.commit import State
 from tiflow.spec.packages import BUILDING

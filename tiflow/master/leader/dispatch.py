@@ -13,10 +13,10 @@ from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
 from tiflow.framework.port import DRAINED, PAUSED, UPDATED
 from tiflow.master.leader.job_faults import Faults
-from tiflow.master.leader.leases import SMALL_CLUSTER
-from tiflow.master.leader.session import Session, revoked_tasks
 from tiflow.master.leader.task_times import is_small
 from tiflow.master.leader.traces import Traces
+from tiflow.master.sessions.leases import SMALL_CLUSTER
+from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.access import missing_secret, secret_sources
 from tiflow.sched.apply.machine import Machine

@@ -23,7 +23,7 @@ from tiflow.framework.port import (
     metric_error,
     name_of,
 )
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.members import WorkerTask, members

@@ -6,7 +6,7 @@ import structlog
 
 from tiflow.framework.port import MOVED
 from tiflow.master.leader.dispatch import Orders
-from tiflow.master.leader.placing import Placing
+from tiflow.master.leader.placement import Placing
 from tiflow.master.replica.proposer import Proposer
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.rebalance import members_per_executor, search_worker_to_move

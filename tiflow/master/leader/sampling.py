@@ -4,7 +4,7 @@ plan does not grow with the cluster. Executors with a free slot take turns in th
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.sched.plan.locality import Holders, preferred, wishes
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Group, Job, group_spec

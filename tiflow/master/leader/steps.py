@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
-from tiflow.master.leader.session import Session
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.steps import has_ended

@@ -7,7 +7,7 @@ from typing import Any
 from tiflow.daemon.metrics import Page
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.replicator import Keeper
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.master.views.jobs import executor_state
 from tiflow.raft.node import RaftNode
 from tiflow.sched.plan.scaling import Demands

@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.leader.placing import Placing
+from tiflow.master.leader.placement import Placing
 from tiflow.sched.state.commit import State
 from tiflow.spec.views import Explanation
 

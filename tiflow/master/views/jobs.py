@@ -8,7 +8,7 @@ from msgspec import Struct, msgpack
 from msgspec.structs import asdict, replace
 
 from tiflow.errors import FailedPrecondition, NotFound
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.session import Session
 from tiflow.meta.records import JobRow
 from tiflow.sched.query.tasks import Tasks, job_type, task_states
 from tiflow.sched.state.attempt_log import steps_of

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import TiflowError
-from tiflow.master.api.task_list import shown_item
+from tiflow.master.views.tasks import shown_item
 from tiflow.sched.state.model import Job
 from tiflow.spec.blobs import PART_BYTES, Key
 from tiflow.spec.items import decode_page

@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from tiflow.master.api.dispatch import on_behalf
+from tiflow.master.server.requests import on_behalf
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels

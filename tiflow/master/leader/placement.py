@@ -15,7 +15,6 @@ from tiflow.errors import TiflowError
 from tiflow.master.leader.avoided import Refusals
 from tiflow.master.leader.dispatch import Orders
 from tiflow.master.leader.job_faults import Faults
-from tiflow.master.leader.leases import SMALL_CLUSTER
 from tiflow.master.leader.sampling import (
     SAMPLE_MAX,
     Sampler,
@@ -24,9 +23,10 @@ from tiflow.master.leader.sampling import (
     tasks_for_sample,
     waiting_groups,
 )
-from tiflow.master.leader.session import Session
 from tiflow.master.leader.task_times import TaskTimes
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.leases import SMALL_CLUSTER
+from tiflow.master.sessions.session import Session
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.explain import explain

@@ -12,12 +12,12 @@ from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
 from tiflow.daemon.turns import Turns
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
-from tiflow.master.api.dispatch import Api
+from tiflow.master.api.authorization import check_hello
 from tiflow.master.api.jobs import Service
-from tiflow.master.api.session_relay import Relay
-from tiflow.master.auth.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
-from tiflow.master.leader.term import LeaseNotEnded
+from tiflow.master.leader.leader import LeaseNotEnded
+from tiflow.master.server.requests import Api
+from tiflow.master.server.session_relay import Relay
 from tiflow.rpc import status, to_masters
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc

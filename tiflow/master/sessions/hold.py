@@ -9,8 +9,8 @@ rest. Time without a leader is not counted: the hold never ends earlier for a ne
 from collections.abc import Mapping
 from math import ceil
 
-from tiflow.master.leader.leases import Leases, ttl_within_s
-from tiflow.master.leader.session import Session
+from tiflow.master.sessions.leases import Leases, ttl_within_s
+from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commands import SetHold
 from tiflow.sched.state.commit import State

@@ -24,7 +24,7 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tiflow.master.auth.authorization import (
+from tiflow.master.api.authorization import (
     check_placed,
     check_projects,
     check_relayed,

@@ -15,15 +15,15 @@ from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import Page, ProcessMetrics, header, label_pair
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotLeader
-from tiflow.master.api.cluster import CLOCKS_SHOWN_MAX
 from tiflow.master.api.jobs import Service
-from tiflow.master.api.server import ServerCounts
+from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
 from tiflow.master.events.feed import Feed
-from tiflow.master.leader.placing import PLAN_SECONDS
-from tiflow.master.leader.term import Leader
+from tiflow.master.leader.leader import Leader
+from tiflow.master.leader.placement import PLAN_SECONDS
 from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.replica.clocks import Clocks
+from tiflow.master.server.grpc_server import ServerCounts
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine

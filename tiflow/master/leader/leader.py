@@ -29,22 +29,22 @@ from tiflow.master.blobs.replicator import Keeper
 from tiflow.master.leader.blocked_tasks import Waits
 from tiflow.master.leader.builds import Builds
 from tiflow.master.leader.dispatch import Orders, Reveal, interruption
-from tiflow.master.leader.hold import HoldTimer
 from tiflow.master.leader.items import ItemReader
 from tiflow.master.leader.job_faults import Faults
-from tiflow.master.leader.leases import Leases
 from tiflow.master.leader.members import MemberTracker
-from tiflow.master.leader.placing import Placing
+from tiflow.master.leader.placement import Placing
 from tiflow.master.leader.pool_leases import Clients
 from tiflow.master.leader.rebalancing import Rebalancing
 from tiflow.master.leader.result_limit import limit_results
 from tiflow.master.leader.schedules import Firing
-from tiflow.master.leader.session import Session, revoked_tasks
 from tiflow.master.leader.steps import StepRequests
-from tiflow.master.leader.task_events import task_event
 from tiflow.master.leader.traces import Traces
 from tiflow.master.leader.watchers import Watchers
 from tiflow.master.replica.proposer import Proposer
+from tiflow.master.sessions.hold import HoldTimer
+from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.session import Session, revoked_tasks
+from tiflow.master.sessions.task_events import task_event
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import Task

@@ -15,17 +15,17 @@ from tiflow.base.values import normal_address
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, Internal, InvalidArgument, NotFound, Unavailable
+from tiflow.master.api.authorization import check_new
 from tiflow.master.api.jobs import Service
 from tiflow.master.api.projects import changed, list_projects, project_info
 from tiflow.master.api.storage import StorageService
-from tiflow.master.auth.authorization import check_new
 from tiflow.master.auth.identity import MasterIdentity
-from tiflow.master.leader.leases import margin_s
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.replica.clocks import Clocks
 from tiflow.master.replica.comparison import Difference
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.replica.upgrade import Upgrade, UpgradeTimer
+from tiflow.master.sessions.leases import margin_s
 from tiflow.master.views.jobs import executor_info, executor_state
 from tiflow.master.views.schedules import find_schedule, orphaned_runs, schedule_info, updated
 from tiflow.raft.api import Member, NodeStatus
