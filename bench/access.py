@@ -34,7 +34,7 @@ def install() -> None:
 
         return call
 
-    async def answer(*args: Any, real: Any = requests.Api.answer) -> Any:
+    async def answer(*args: Any, real: Any = requests.RequestRouter.answer) -> Any:
         if sum(map(len, list(samples.values())[:1])) >= CALLS:
             parts = [statistics.median(one) / 1_000 for one in samples.values() if len(one) > CALLS / 2]
             Path("access.new").write_text(" ".join(map(str, parts)))  # noqa: ASYNC240
@@ -42,8 +42,8 @@ def install() -> None:
             samples.clear()
         return await real(*args)
 
-    GrpcGate.caller, requests.Api._admit = timed(GrpcGate.caller), timed(requests.Api._admit)
-    requests.check_projects, requests.Api.answer = timed(requests.check_projects), answer
+    GrpcGate.caller, requests.RequestRouter._admit = timed(GrpcGate.caller), timed(requests.RequestRouter._admit)
+    requests.check_projects, requests.RequestRouter.answer = timed(requests.check_projects), answer
 
 
 def measure(cluster: Cluster, client: tiflow.Client, at_once: int) -> float:

@@ -13,13 +13,13 @@ from tiflow.client import pool_job
 #: the ends of tasks are not proposed while the file `hold` exists
 HOLD_COMMITS = """
 import asyncio, os
-from tiflow.master.leader.leader import Leader
-propose = Leader._propose_events
+from tiflow.master.leader.task_reports import TaskReports
+propose = TaskReports._propose_events
 async def held(self, *arguments):
     while os.path.exists({hold!r}):
         await asyncio.sleep(0.01)
     await propose(self, *arguments)
-Leader._propose_events = held
+TaskReports._propose_events = held
 """
 
 

@@ -1,10 +1,10 @@
 """A fake master: an object with a method per request that the test needs, such as `cancel_job(request, context)`."""
 
+import re
 from typing import Any
 
 import grpc
 
-from tiflow.master.server.requests import method_name
 from tiflow.rpc.api import METHODS, SERVICE, decode_request, encode
 
 
@@ -19,7 +19,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         if service != SERVICE:
             return None
         kind = METHODS[name]
-        method = (lambda *_: b"") if name == "GetTicket" else getattr(self._master, method_name(kind))
+        method = (lambda *_: b"") if name == "GetTicket" else getattr(self._master, _snake_case(name))
 
         def answer(data: bytes, context: Any) -> bytes:
             return encode(method(decode_request(kind, data), context))
@@ -30,3 +30,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]
         if kind.streams:
             return grpc.unary_stream_rpc_method_handler(answers)
         return grpc.unary_unary_rpc_method_handler(answer)
+
+
+def _snake_case(name: str) -> str:
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", name).lower()

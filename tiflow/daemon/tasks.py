@@ -7,7 +7,7 @@ or replaced, whereas a process with one dead loop looks healthy and does nothing
 """
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
@@ -42,15 +42,21 @@ class Scope:
         return len(self._tasks)
 
     def spawn(
-        self, work: Coroutine[Any, Any, T], *, expected: tuple[type[BaseException], ...] = ()
+        self,
+        work: Coroutine[Any, Any, T],
+        *,
+        expected: tuple[type[BaseException], ...] = (),
+        on_error: Callable[[], object] | None = None,
     ) -> asyncio.Task[T]:
         """Run `work` in the background. After the scope has closed, the task is canceled before it starts.
 
         Exceptions of the types in `expected` do not fail the scope. They stay in the task for whoever awaits it.
+        With `on_error`, any other exception is logged and then calls `on_error` instead of failing the scope. That is
+        for work on behalf of one peer, whose input must not be able to stop the process.
         """
         task = asyncio.create_task(work, name=getattr(work, "__qualname__", self._name))
         self._tasks.add(task)
-        task.add_done_callback(partial(self._on_done, expected))
+        task.add_done_callback(partial(self._on_done, expected, on_error))
         if self._is_closed:
             task.cancel()
         return task
@@ -100,7 +106,12 @@ class Scope:
             raise asyncio.CancelledError
         raise error
 
-    def _on_done(self, expected: tuple[type[BaseException], ...], task: asyncio.Task[Any]) -> None:
+    def _on_done(
+        self,
+        expected: tuple[type[BaseException], ...],
+        on_error: Callable[[], object] | None,
+        task: asyncio.Task[Any],
+    ) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             return
@@ -108,6 +119,9 @@ class Scope:
         if error is None or isinstance(error, expected):
             return
         log.error("background_task_failed", scope=self._name, task=task.get_name(), exc_info=error)
+        if on_error is not None:
+            on_error()
+            return
         if self._owner is not None:
             self._fail(error)
             return

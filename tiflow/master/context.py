@@ -1,13 +1,21 @@
-"""The base class of a master's services: access to the leader, its current state, and jobs wherever they are kept."""
+"""What every request handler is given: the parts of this master, the current leader, and the state."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 
 from tiflow.errors import InvalidArgument, NotFound, NotLeader
 from tiflow.master.archive.archive import Archive
+from tiflow.master.auth.audit import AuditLog
+from tiflow.master.auth.authentication import Authenticator
+from tiflow.master.auth.identity import MasterIdentity
+from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.leader.leader import Leader
-from tiflow.raft.node import RaftNode, ReadStart
-from tiflow.sched.apply.machine import Machine
+from tiflow.master.replica.comparison import Comparison
+from tiflow.master.replica.other_masters import OtherMasters
+from tiflow.master.replica.replica import Replica
+from tiflow.raft.node import ReadStart
+from tiflow.rpc import api
+from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Principal
@@ -18,14 +26,34 @@ reads_stale: ContextVar[bool] = ContextVar("reads_stale", default=False)
 current_principal: ContextVar[Principal | None] = ContextVar("current_principal", default=None)
 
 
-class StateReader:
-    """Reads the replicated state and the archive. On a follower, methods raise `NotLeader` with its leader's
-    address."""
+class Context:
+    """Reads the replicated state and the archive. On a follower, the methods that need a leader raise `NotLeader`
+    with the leader's address, and the request is then forwarded there."""
 
-    def __init__(self, name: str, raft: RaftNode, machine: Machine) -> None:
-        self._name = name
-        self._raft = raft
-        self._machine = machine
+    def __init__(
+        self,
+        replica: Replica,
+        identity: MasterIdentity,
+        authenticator: Authenticator,
+        audit: AuditLog,
+        secrets: SecretStore,
+        other_masters: OtherMasters,
+        comparison: Comparison,
+    ) -> None:
+        self.replica = replica
+        self.config = replica.config
+        self.raft = raft = replica.raft
+        self.machine = machine = replica.machine
+        self.proposer = replica.proposer
+        self.clocks = replica.clocks
+        self.channels = replica.channels
+        self.identity = identity
+        self.authenticator = authenticator
+        self.audit = audit
+        self.secrets = secrets
+        self.other_masters = other_masters
+        self.comparison = comparison
+        self.retry = replica.config.job_backoff.policy()  #: for tasks whose job sets no retry policy
         self._leader: Leader | None = None
         self._archive: Archive | None = None
         self.stale_archive: Callable[[], Archive | None] = lambda: None
@@ -51,9 +79,9 @@ class StateReader:
     @property
     def leader(self) -> Leader:
         """The `Leader` of the current term. Raises NotLeader if this master is not the leader."""
-        if self._leader is None or not self._raft.is_leader:
-            leader = self._raft.leader
-            address = leader.address if leader is not None and leader.name != self._name else None
+        if self._leader is None or not self.raft.is_leader:
+            leader = self.raft.leader
+            address = leader.address if leader is not None and leader.name != self.replica.name else None
             raise NotLeader(address)
         return self._leader
 
@@ -69,7 +97,7 @@ class StateReader:
     @property
     def state(self) -> State:
         """The state as this master has applied it. It may be stale; see `read`."""
-        return self._machine.state
+        return self.machine.state
 
     def executor_clocks_ms(self) -> dict[str, int]:
         """Return how far the clocks of the connected executors are ahead, by name; nothing on a follower."""
@@ -83,18 +111,28 @@ class StateReader:
         sessions = ((name, self._leader.sessions.get(uid)) for name, uid in self.state.names.items())
         return {name: session.unhealthy for name, session in sessions if session and session.unhealthy}
 
+    def record_wait(self, task: api.Task | None, job_uid: int) -> None:
+        """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
+        tasks wait."""
+        if task is not None and job_uid in self.state.job_ids:
+            self.leader.record_wait(task, job_uid)
+
+    def member_samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
+        """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
+        return self._leader.members.samples() if self._leader is not None else ()
+
     def begin_read(self) -> ReadStart:
         """See `RaftNode.begin_read`."""
-        return self._raft.begin_read()
+        return self.raft.begin_read()
 
     async def read(self, start: ReadStart | None = None) -> State:
         """Return a state that is no older than the call, or than `start`. Raises NotLeader, Unavailable."""
         if reads_stale.get():
-            return self._machine.state
+            return self.machine.state
         _ = self.leader
-        await self._raft.barrier(start)
+        await self.raft.barrier(start)
         _ = self.leader  # a move of the metadata ends a `Leader` within its term, and without one there is no archive
-        return self._machine.state
+        return self.machine.state
 
     async def find(self, state: State, job_id: str, uid: int = 0) -> tuple[State, Job]:
         """Return a job and the state that contains it: the current one, or one from the archive. With `uid` 0 it is

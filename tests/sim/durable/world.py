@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
@@ -18,6 +19,8 @@ from tests.sim.raft.loop import Clock, Loop
 from tests.sim.raft.world import Trace
 from tiflow.client.durable import specs
 from tiflow.client.durable.data import Arguments
+from tiflow.config.master import MasterConfig
+from tiflow.config.security import MasterSecurity
 from tiflow.errors import Internal
 from tiflow.exec.run.step_calls import StepCalls
 from tiflow.master.leader.steps import StepRequests
@@ -32,10 +35,11 @@ from tiflow.sched.state import commands as c
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job, group_spec
 from tiflow.sched.state.room import room_max
-from tiflow.spec.model import DEFAULT_RETRY, DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
+from tiflow.spec.model import DURABLE_RETRY, MASTER_GROUP, Blob, GroupSpec, JobSpec, Python
 from tiflow.spec.python import calls
 from tiflow.spec.steps import SIGNAL
 
+CONFIG = MasterConfig(security=MasterSecurity(project_share=1.0))
 EXECUTORS = ("e1", "e2")
 SETTLE_EVENTS_MAX = 50_000
 EXCLUDED_S = 600  #: the longest time for which an executor gets no tasks after crashes
@@ -135,8 +139,10 @@ class World:
         self.loop, self._watchers = Loop(self.clock), Watchers()
         self.loop.enter()
         self.machine.on_changed, self.replica.on_changed = self._watchers.note_change, lambda uid: None
-        self.requests = StepRequests(self.machine, self, self._watchers, 1.0, self._spawn, lambda: None)
-        self.requests.retry, self.requests.with_retry_policy = DEFAULT_RETRY, _with_retry_policy
+        term = SimpleNamespace(
+            machine=self.machine, proposer=self, config=CONFIG, spawn_for=self._spawn, wake=lambda: None
+        )
+        self.requests = StepRequests(term, self._watchers)  # type: ignore[arg-type]
         self._checked = (0, 0)
         for name in EXECUTORS:
             self.connect(name)
@@ -147,7 +153,7 @@ class World:
             task.get_coro().close()
         self._tasks = []
 
-    def _spawn(self, work: Any) -> asyncio.Task[None]:
+    def _spawn(self, session: object, work: Any) -> asyncio.Task[None]:
         self._tasks.append(task := self.loop.create_task(work))
         return task
 

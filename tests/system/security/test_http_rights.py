@@ -27,13 +27,13 @@ pytestmark = pytest.mark.tier(1)
 
 #: Each master writes the routes that it really serves. One of them has no row.
 PATCH = """
-import json, pathlib, starlette.routing, tiflow.master.main as main
-def application(routes, gate, real=main.application):
+import json, pathlib, starlette.routing, tiflow.master.server.servers as servers
+def application(routes, gate, real=servers.application):
     routes.append(starlette.routing.Route("/forgotten", lambda _: 1 / 0))
     rows = [f"{method} {one.path_format}" for one in routes for method in one.methods]
     pathlib.Path("routes.json").write_text(json.dumps(rows))
     return real(routes, gate)
-main.application = application
+servers.application = application
 """
 OPEN = r"GET /(healthz|readyz|docs|static/.*)?|POST /logout"
 #: Written independently of the table, so that a slip in it fails. Each role also has the routes of those before it.

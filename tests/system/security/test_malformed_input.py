@@ -272,7 +272,7 @@ def test_a_result_that_cannot_be_decoded_fails_its_task(attacked: Cluster):
 def test_a_master_starts_although_its_log_has_a_result_that_cannot_be_decoded():
     cluster = Cluster(masters=1, executors=0)
     cluster.patch(
-        "m1", "from tiflow.master.leader import task_events; task_events._results_problem = lambda event: ''"
+        "m1", "from tiflow.master.sessions import task_events; task_events._results_problem = lambda event: ''"
     )
     with cluster:
         with Rogue(cluster) as rogue:

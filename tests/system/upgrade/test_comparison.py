@@ -9,7 +9,7 @@ from tests.system.upgrade.releases import lead
 from tiflow.errors import NotFound, OutcomeUnknown
 from tiflow.master.replica.comparison import Difference, compare
 
-OFTEN = "import tiflow.master.leader.leader as leader; leader.MARK_EVERY_S = 0.5\n"
+OFTEN = "import tiflow.master.leader.scheduling_loop as loop; loop.MARK_EVERY_S = 0.5\n"
 KEEPS = """
 import tiflow.sched.apply.machine as machine
 from tiflow.sched.state.commands import DeleteJob

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from tests.support.replica import context_of, lone_replica
 from tiflow import __version__
 from tiflow.cli.doctor import _show
 from tiflow.client.doctor import facts
 from tiflow.client.doctor.checks import judge
 from tiflow.client.doctor.facts import Contact, Facts
-from tiflow.config.master import MasterConfig
 from tiflow.daemon.metrics import Histogram
 from tiflow.master.api.hosts import HostService
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
@@ -140,7 +140,7 @@ def test_arguments_and_labels_are_masked():
 def test_a_large_cluster_is_asked_in_pages_and_not_again_at_once(monkeypatch):
     executors = {f"e{n:03}": SimpleNamespace(uid=f"e{n:03}") for n in range(250)}
     state, asked = SimpleNamespace(names={name: name for name in executors}, executors=executors), []
-    service = HostService(MasterConfig(), None, SimpleNamespace(state=state), None, None)
+    service = HostService(context_of(lone_replica(SimpleNamespace(state=state))))
 
     async def answer(executor) -> HostInfo:
         asked.append(executor.uid)

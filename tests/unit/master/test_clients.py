@@ -1,7 +1,7 @@
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.master.leader.pool_leases import Clients
+from tiflow.master.leader.pool_leases import PoolLeases
 from tiflow.sched.state.commands import CloseGroups, SubmitJob
 from tiflow.sched.state.model import Job
 from tiflow.spec.model import JobSpec
@@ -22,7 +22,7 @@ def pool(cluster: Cluster, id: str = "pool", ttl_ms: int = 2_000) -> Job:
 
 def test_a_client_is_gone_once_it_has_not_renewed_its_lease_for_a_ttl():
     cluster, clock = Cluster(), Clock()
-    clients, job = Clients(clock), pool(cluster)
+    clients, job = PoolLeases(clock), pool(cluster)
     clients.begin(job)
 
     clock.now_s += 1.9
@@ -38,7 +38,7 @@ def test_a_client_is_gone_once_it_has_not_renewed_its_lease_for_a_ttl():
 def test_a_new_leader_gives_each_client_a_full_ttl():
     cluster, clock = Cluster(), Clock()
     job, other = pool(cluster), cluster.submit("other")
-    clients = Clients(clock)
+    clients = PoolLeases(clock)
 
     clients.begin_term(cluster.state)
 
@@ -50,7 +50,7 @@ def test_a_new_leader_gives_each_client_a_full_ttl():
 
 def test_jobs_that_have_ended_need_no_client():
     cluster, clock = Cluster(), Clock()
-    clients, job = Clients(clock), pool(cluster)
+    clients, job = PoolLeases(clock), pool(cluster)
     clients.begin(job)
     cluster.apply(CloseGroups(job.uid))
     clock.now_s += 5

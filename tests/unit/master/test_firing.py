@@ -4,9 +4,13 @@ import asyncio
 from collections import Counter
 from typing import Any
 
+from tests.support.replica import lone_replica
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
+from tiflow.config.master import MasterConfig
+from tiflow.config.security import MasterSecurity
 from tiflow.master.leader.items import PROJECT_RUNS_MAX, RUNS_MAX, ItemReader
-from tiflow.master.leader.schedules import Firing
+from tiflow.master.leader.schedules import ScheduleRunner
+from tiflow.master.leader.term import Term
 from tiflow.master.replica.proposer import Proposer
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.machine import Machine
@@ -53,9 +57,11 @@ class Stage:
         """Fire all schedules, and return their outcomes."""
         await self.proposer.propose(RegisterExecutor("u1", "b1", "e1", "e1:1", 1))
         items = ItemReader(self.machine, ["u1"], self)  # type: ignore[arg-type]
+        config = MasterConfig(security=MasterSecurity(project_share=share))
+        term = Term(1, lone_replica(self.machine, proposer=self.proposer, config=config))
         async with asyncio.TaskGroup() as tasks:
-            firing = Firing(self.machine, self.proposer, items, lambda: True, tasks.create_task, lambda: None, share)
-            await firing.fire_due()
+            term.spawn = tasks.create_task  # type: ignore[method-assign]
+            await ScheduleRunner(term, items).fire_due()
         return {name: schedule.note for name, schedule in self.machine.state.schedules.items()}
 
 

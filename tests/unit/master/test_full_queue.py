@@ -7,9 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.replica import lone_replica
 from tests.unit.master.test_proposer import FixedClock, LoneRaft
+from tiflow.config.master import MasterConfig, MetadataConfig
+from tiflow.config.units import Duration
 from tiflow.errors import ResourceExhausted, Unavailable
-from tiflow.master.leader.leader import BATCHES_PENDING_MAX, Leader
+from tiflow.master.leader.leader import Leader
+from tiflow.master.leader.session_reader import BATCHES_PENDING_MAX
 from tiflow.master.replica import proposer as module
 from tiflow.master.replica.proposer import Proposer
 from tiflow.master.sessions.session import UNSENT_BYTES_MAX, Session
@@ -56,19 +60,15 @@ class Stage:
         self.raft = SlowRaft(self.machine)
         self.proposer = Proposer(self.raft, self.machine, FixedClock())  # type: ignore[arg-type]
         self.proposer.begin_term()
-        self.leader = Leader(
-            1,
-            self.raft,  # type: ignore[arg-type]
-            self.machine,
-            self.proposer,
-            ttl_s=60.0,
-            keepalive_s=20.0,
-            stretch_s_max=6.0,
-            results_bytes_max=results_bytes_max,
-            masters=(),
-            archive=None,  # type: ignore[arg-type]
-            channels=None,  # type: ignore[arg-type]
+        config = MasterConfig(
+            keepalive_ttl=Duration("60s"),
+            keepalive_interval=Duration("20s"),
+            keepalive_stretch_max=Duration("6s"),
+            metadata=MetadataConfig(active_results_bytes_max=results_bytes_max),
         )
+        self.replica = lone_replica(self.machine, self.raft, self.proposer, config)
+        self.archive = Mock()
+        self.leader = Leader(1, self.replica, self.archive, Mock(key_ids=None), Mock(undecided=False), None)
         self.sent: asyncio.Queue[pb.ExecutorMessage] = asyncio.Queue()
         self.received: list[pb.LeaderMessage] = []
         self.tasks: list[asyncio.Task[None]] = []
@@ -84,9 +84,9 @@ class Stage:
         hello = pb.Hello(
             uid="u1", boot_id="b1", incarnation=executor.incarnation, name="e1", held=[self.placement.id]
         )
-        self.session = await self.leader.open_session(hello, Caller(STRANGER))
+        self.session = await self.leader.registration.open_session(hello, Caller(STRANGER))
         self.tasks += [
-            asyncio.create_task(self.leader.read_session(self.session, self.messages())),
+            asyncio.create_task(self.leader.session_reader.read(self.session, self.messages())),
             asyncio.create_task(self.listen(self.session)),
         ]
         return self
@@ -241,16 +241,16 @@ async def test_an_executor_that_reads_slowly_gets_no_new_tasks():
     stage = await Stage().begin(1)
     await stage.until(lambda: stage.received)
     stage.tasks.pop().cancel()  # stop reading
-    assert list(stage.leader.placing.targets()) == ["u1"]
+    assert list(stage.leader.placer.targets()) == ["u1"]
 
     stage.session.send(
         pb.LeaderMessage(assignments=pb.Assignments(assignments=[pb.Assignment(items=bytes(UNSENT_BYTES_MAX))]))
     )
 
-    assert list(stage.leader.placing.targets()) == []
+    assert list(stage.leader.placer.targets()) == []
     assert not stage.session.closed
     stage.tasks.append(asyncio.create_task(stage.listen(stage.session)))
-    await stage.until(lambda: list(stage.leader.placing.targets()) == ["u1"])
+    await stage.until(lambda: list(stage.leader.placer.targets()) == ["u1"])
     await stage.end()
 
 
@@ -268,12 +268,12 @@ async def test_the_leader_holds_one_list_of_kept_jobs_per_executor():
         stage.heartbeat(uids[0])
         await stage.until(lambda: uids[0] in stage.leases())
 
-    stage.leader._archive = Mock(deleted=deleted)
+    stage.archive.deleted = deleted
     await send(1, 2, 3)
     assert asked == [1]
 
     may_answer.set()
-    await stage.until(lambda: not stage.leader._tasks)
+    await stage.until(lambda: not stage.leader.term.tasks)
     await send(4)
 
     assert asked == [1, 4]

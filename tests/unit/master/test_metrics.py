@@ -10,8 +10,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.support.metrics import samples
+from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import POLICY, Cluster
 from tiflow.daemon.metrics import Page
+from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.monitoring.projects import IDLE_MS, LABELS_MAX
 from tiflow.master.monitoring.work import WorkMetrics
 from tiflow.master.server.metrics import Monitoring, member_metrics
@@ -141,14 +143,12 @@ async def test_a_scrape_of_a_large_cluster_does_not_look_at_each_job(tmp_path):
     state.usage = {str(number): Usage(1, 1) for number in range(state.limits.projects_max)}
     leases.begin_term(state, 0.0)
     sessions = {uid: Session(uid, 1, 1, uid) for uid in state.executors}
-    leader = SimpleNamespace(sessions=sessions, blobs=None, wall_ms=int, lease_age_s=lambda: leases.age_s(3.0))
     raft = RaftNode(RaftConfig(name="m", members=(Member("m", "127.0.0.1:1"),), data_dir=str(tmp_path)), Machine())
-    service = SimpleNamespace(leader=leader)
-    feed = SimpleNamespace(subscribers=0, resets=0)
-    clocks = SimpleNamespace(offsets_ms=dict)
-    monitoring = Monitoring(
-        raft, cluster.machine, service, feed, metadata=dict, differs=bool, clocks=clocks, executor_groups=()
-    )
+    replica = lone_replica(cluster.machine, raft, SimpleNamespace(wall_ms=int))
+    leases_at_3_s = SimpleNamespace(age_s=lambda: leases.age_s(3.0))
+    leader = SimpleNamespace(sessions=sessions, blobs=BlobReplicator(replica, sessions), leases=leases_at_3_s)
+    context = SimpleNamespace(**vars(context_of(replica)), leader=leader)
+    monitoring = Monitoring(context, SimpleNamespace(subscribers=0, resets=0), SimpleNamespace(status=dict))
     await raft.start()
     with cProfile.Profile() as profile:
         text = await monitoring.scrape()

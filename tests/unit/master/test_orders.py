@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tiflow.errors import NotFound
-from tiflow.master.api.jobs import Service
+from tiflow.master.api.jobs import JobService
 from tiflow.sched.state.commands import CancelJob, PauseJob, ResumeJob
 
 
@@ -22,9 +22,7 @@ async def test_a_job_that_is_submitted_after_the_command_is_not_returned(order: 
     async def archived(*_: object) -> None:
         return None
 
-    service = SimpleNamespace(
-        leader=None, state=state, archived=archived, find=None, _proposer=SimpleNamespace(propose=propose)
-    )
+    context = SimpleNamespace(leader=None, state=state, archived=archived, proposer=SimpleNamespace(propose=propose))
 
     with pytest.raises(NotFound, match="job j not found"):
-        await Service._order(service, order)  # type: ignore[arg-type]
+        await JobService(context)._order(order)  # type: ignore[arg-type]

@@ -5,14 +5,15 @@ from typing import Any
 
 import pytest
 
+from tests.support.replica import context_of
 from tests.unit.master.test_full_queue import Stage
-from tiflow.master.api.jobs import Service
+from tiflow.master.api.jobs import JobService
 from tiflow.rpc import api
 from tiflow.sched.apply.jobs import new_groups
 from tiflow.sched.state.commands import CancelJob, SubmitJob, TaskEvent, TaskEvents
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller, Principal
-from tiflow.spec.model import DEFAULT_RETRY, Command, GroupSpec, JobSpec
+from tiflow.spec.model import Command, GroupSpec, JobSpec
 
 
 def job(id: str, count: int) -> JobSpec:
@@ -22,8 +23,9 @@ def job(id: str, count: int) -> JobSpec:
 async def test_tasks_are_assigned_and_the_client_lease_begins_even_if_the_client_disconnects():
     stage = await Stage().begin(1)
     stage.raft.on_applied = lambda listener: None  # type: ignore[attr-defined]
-    service = Service("m1", stage.raft, stage.machine, stage.proposer, DEFAULT_RETRY)  # type: ignore[arg-type]
-    service.set_leader(stage.leader)
+    context = context_of(stage.replica)
+    context.set_leader(stage.leader)
+    service = JobService(context)
     stage.ended(1, 0)
     await stage.until(lambda: stage.acks() == [1])
     stage.raft.open.clear()
@@ -34,7 +36,7 @@ async def test_tasks_are_assigned_and_the_client_lease_begins_even_if_the_client
     submission.cancel()
     stage.raft.open.set()
 
-    await stage.until(lambda: stage.assigned() == ["k"] and stage.leader.clients.next_s() is not None)
+    await stage.until(lambda: stage.assigned() == ["k"] and stage.leader.pool_leases.next_s() is not None)
     await stage.end()
 
 
@@ -53,7 +55,7 @@ async def test_a_task_is_assigned_before_it_is_revoked(monkeypatch: pytest.Monke
     monkeypatch.setattr(stage.raft, "propose", answer_late)
     new = Job("k", 0, job("k", 1), "t2", 0)
     submitted = asyncio.create_task(stage.proposer.propose(SubmitJob(new.spec, "t2", stage.proposer.now_ms())))
-    stage.leader.placing.place_new(new, new_groups(new))
+    stage.leader.placer.place_new(new, new_groups(new))
     canceled = asyncio.create_task(stage.proposer.propose(CancelJob("k")))
     await stage.until(lambda: stage.machine.state.closing)
     stage.leader.wake()
@@ -71,15 +73,15 @@ async def test_a_task_is_assigned_before_it_is_revoked(monkeypatch: pytest.Monke
 async def test_a_free_slot_is_only_filled_once():
     """This holds even if the plan for the slot waits for another plan that is applied after the task has ended."""
     stage = await Stage().begin(2)
-    placing, placement = stage.leader.placing._lock, stage.placement
+    placer, placement = stage.leader.placer._lock, stage.placement
     stage.ended(1, 0)
     await stage.until(lambda: stage.acks() == [1])
-    async with placing:
+    async with placer:
         await stage.proposer.propose(SubmitJob(job("k", 5), "t2", stage.proposer.now_ms()))
         stage.leader.wake()
-        await stage.until(lambda: placing._waiters)  # type: ignore[attr-defined]
+        await stage.until(lambda: placer._waiters)  # type: ignore[attr-defined]
         ended = TaskEvents("u1", placement.incarnation, (TaskEvent(placement.id, 1, 2, "succeeded"),))
-        stage.leader.placing.place_next(ended)
+        stage.leader.placer.place_next(ended)
         reported = asyncio.create_task(stage.proposer.propose_internal(ended))
     await reported
     stage.leader.wake()

@@ -6,28 +6,16 @@ from unittest.mock import Mock
 import pytest
 from msgspec import msgpack
 
+from tests.support.replica import context_of, lone_replica
 from tests.unit.sched.support import Cluster
 from tests.unit.sched.test_framework import submit
 from tiflow.errors import InvalidArgument
-from tiflow.master.api.attempts import AttemptService
-from tiflow.master.api.blobs import BlobService
-from tiflow.master.api.hosts import HostService
-from tiflow.master.api.jobs import Service
-from tiflow.master.api.joining import JoinService
-from tiflow.master.api.masters import ClusterService
-from tiflow.master.api.members import FrameworkService
+from tiflow.master.api.handlers import Services
 from tiflow.master.api.open_join import OpenJoinService
-from tiflow.master.api.overview import OverviewService
-from tiflow.master.api.read_relay import ReadRelay
-from tiflow.master.api.secrets import SecretService
-from tiflow.master.api.status import StatusService
 from tiflow.master.api.storage import StorageService
-from tiflow.master.api.tickets import TicketService
-from tiflow.master.api.tokens import AccessService
-from tiflow.master.auth.audit import AuditService
-from tiflow.master.events.event_log import EventLog
-from tiflow.master.server.requests import Api, method_name
+from tiflow.master.server.requests import RequestRouter
 from tiflow.rpc.api import METHODS, REQUEST_BYTES_MAX, GetJob, Request, SubmitJob, Task, decode_request
+from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import SetProject
 from tiflow.security.principal import Caller, Principal
 
@@ -91,31 +79,16 @@ def test_exactly_these_methods_write():
     assert {name for name, kind in METHODS.items() if not kind.reads} == WRITES
 
 
+@pytest.fixture(scope="module")
+def handlers() -> dict[type[Request[Any]], Any]:
+    context = context_of(lone_replica(Machine()))
+    storage, open_join = object.__new__(StorageService), object.__new__(OpenJoinService)
+    return Services(context, storage, open_join, Mock(), Mock(), Mock()).handlers()
+
+
 @pytest.mark.parametrize("kind", METHODS.values(), ids=METHODS)
-def test_every_handler_returns_the_declared_type(kind: type[Request[Any]]):
-    handler = next(
-        getattr(desk, method_name(kind))
-        for desk in (
-            AccessService,
-            AuditService,
-            JoinService,
-            OpenJoinService,
-            SecretService,
-            TicketService,
-            Service,
-            FrameworkService,
-            ClusterService,
-            StorageService,
-            ReadRelay,
-            AttemptService,
-            OverviewService,
-            StatusService,
-            EventLog,
-            HostService,
-            BlobService,
-        )
-        if hasattr(desk, method_name(kind))
-    )
+def test_every_handler_returns_the_declared_type(kind: type[Request[Any]], handlers: dict[type[Request[Any]], Any]):
+    handler = handlers[kind]
     (promised,) = get_args(kind.__orig_bases__[0])
     hints = get_type_hints(handler)
 
@@ -168,7 +141,7 @@ async def test_only_a_submitter_of_its_project_can_mark_a_task_as_waiting(
     async def get_job(request: GetJob, caller: Caller) -> Task | None:
         return request.waiter
 
-    api = Mock(_reader=cluster, _handlers={GetJob: get_job})
+    api = Mock(_context=cluster, _handlers={GetJob: get_job})
     caller = Caller(Principal("user", "u", role, projects))
 
-    assert await Api._handle(api, GetJob("awaited", waiter=waiter), caller) == (waiter if is_kept else None)
+    assert await RequestRouter._handle(api, GetJob("awaited", waiter=waiter), caller) == (waiter if is_kept else None)

@@ -10,13 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiflow.config.master import DataConfig
+from tests.support.replica import lone_replica
+from tiflow.config.master import MasterConfig
 from tiflow.errors import NoSpace, Unavailable
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.copies import Place, Places
-from tiflow.master.blobs.replicator import Keeper
+from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.rpc import api
-from tiflow.sched.state.commit import State
+from tiflow.sched.apply.machine import Machine
 from tiflow.spec.blobs import Key, Orders, Part
 from tiflow.spec.model import Blob
 from tiflow.store.files import BlobFiles
@@ -34,16 +35,16 @@ class World:
     def __init__(self, directory: Path) -> None:
         self.files = BlobFiles(str(directory / "blobs"), 0)
         self.holder = Holder("m:1", Store("master m", self.files), Mock(), self._report)
-        leader = Mock(sessions={}, wall_ms=lambda: 1)
-        self.keeper = Keeper(leader, State, DataConfig(), ["m:1"], Mock(), Mock())
-        self.keeper._settled_s = 0
+        replica = lone_replica(Machine(), proposer=Mock(wall_ms=lambda: 1), config=MasterConfig(advertise_addr="m:1"))
+        self.replicator = BlobReplicator(replica, {})
+        self.replicator._settled_s = 0
         self.on_reply = asyncio.Event()
         self.on_reply.set()
         self.has_ordered = asyncio.Event()
         self.loses_reply = False
 
     async def _report(self, report: api.ReportBlobs) -> Orders:
-        orders = self.keeper.take_report(report)
+        orders = self.replicator.take_report(report)
         if orders.remove:
             self.has_ordered.set()
             await self.on_reply.wait()
@@ -59,11 +60,11 @@ class World:
         return key
 
     def discard(self, key: Key) -> None:
-        self.keeper.catalog.discard(key, self.keeper.catalog.entries[key])
+        self.replicator.catalog.discard(key, self.replicator.catalog.entries[key])
 
     def has(self, key: Key) -> tuple[bool, bool]:
         """Return whether the file exists, and whether the leader thinks so."""
-        return Path(self.files.path(key)).exists(), bool(self.keeper.catalog.entries[key].holders)
+        return Path(self.files.path(key)).exists(), bool(self.replicator.catalog.entries[key].holders)
 
 
 async def test_a_late_order_does_not_remove_a_blob_that_was_promised_again(tmp_path: Path):
@@ -102,10 +103,10 @@ async def test_a_blob_without_a_lease_stays_while_a_client_may_still_claim_it(
 ):
     monkeypatch.setattr("tiflow.master.blobs.replicator.LINGER_S", math.inf if was_just_used else 0)
     world = World(tmp_path)
-    world.keeper._settled_s = math.inf if is_leader_new else 0
+    world.replicator._settled_s = math.inf if is_leader_new else 0
     key = await world.put(b"data")
 
-    await world.keeper.sweep()
+    await world.replicator.sweep()
     await world.holder._report()
 
     assert (key in world.holder.store.blobs) == stays
@@ -115,8 +116,8 @@ async def test_a_full_disk_gives_up_spare_blobs_but_no_needed_ones(tmp_path: Pat
     world = World(tmp_path)
     world.files.room_bytes = lambda: 25 - sum(key.blob.size_bytes for key in world.holder.store.blobs)
     needed, spare = await world.put(b"n" * 10), await world.put(b"s" * 10)
-    world.keeper.catalog.lease("lease", "p", [needed], 1e9, 0)
-    world.keeper.catalog.archive(7, [spare], 1 << 50)
+    world.replicator.catalog.lease("lease", "p", [needed], 1e9, 0)
+    world.replicator.catalog.archive(7, [spare], 1 << 50)
 
     await world.put(b"x" * 10)
     assert (world.has(needed), world.has(spare)) == ((True, True), (False, False))

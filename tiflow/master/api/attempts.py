@@ -2,7 +2,7 @@
 requests on to running members."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
 
@@ -12,18 +12,16 @@ from msgspec import msgpack
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
-from tiflow.master.api.job_list import LIST_MAX
-from tiflow.master.api.jobs import Service
 from tiflow.master.auth.redaction import shown_tasks
+from tiflow.master.context import Context
 from tiflow.master.views import attempts as views
 from tiflow.master.views.error_groups import job_errors
 from tiflow.master.views.item_pages import Pages
 from tiflow.master.views.jobs import check_task
-from tiflow.master.views.tasks import list_tasks
+from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
-from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.tasks import runs
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
@@ -39,16 +37,15 @@ _decode = msgpack.Decoder(list[Attempt]).decode
 
 
 class AttemptService:
-    def __init__(self, service: Service, channels: Channels, cluster_id: Callable[[], str], pages: Pages) -> None:
+    def __init__(self, context: Context, pages: Pages) -> None:
+        self._context = context
+        self._channels = context.channels
         self._pages = pages
-        self._service = service
-        self._channels = channels
-        self._cluster_id = cluster_id
 
     async def list_tasks(self, request: api.ListTasks, caller: Caller) -> list[TaskInfo]:
         state, job = await self._find(request.id)
-        self._service.record_wait(request.waiter, job.uid)
-        page = await list_tasks(state, job, request, self._service.state.executors)
+        self._context.record_wait(request.waiter, job.uid)
+        page = await list_tasks(state, job, request, self._context.state.executors)
         page = shown_tasks(await self._pages.with_items(job, page), caller.principal)
         if not (ended := [task for task in page if views.has_run(task)]):
             return page
@@ -113,7 +110,7 @@ class AttemptService:
         return MemberReply(reply.status or 200, reply.body)
 
     async def list_executor_tasks(self, request: api.ListExecutorTasks, caller: Caller) -> list[PlacedTask]:
-        state, name = await self._service.read(), request.name
+        state, name = await self._context.read(), request.name
         if name not in state.names and all(state.executors[uid].name != name for uid in state.dead):
             raise NotFound(f"executor {name[:200]} not found; `tiflow executor list` lists the executors")
         placements = list(state.placements_on(state.names[name])) if name in state.names else []
@@ -129,16 +126,16 @@ class AttemptService:
         return await offload(lambda: list(islice(tasks(), min(request.limit, LIST_MAX))))
 
     async def _find(self, job_id: str) -> tuple[State, Job]:
-        return await self._service.find(await self._service.read(), job_id)
+        return await self._context.find(await self._context.read(), job_id)
 
     def _copy(self, state: State, job: Job, from_row: int) -> State:
-        copy, current = state.copy_of(job, from_row), self._service.state
+        copy, current = state.copy_of(job, from_row), self._context.state
         copy.executors, copy.limits = current.executors.copy(), current.limits  # an archived job has neither
         return copy
 
     def _candidates(self, job: Job) -> set[str]:
         """Return the names of all executors that may have run tasks of a job."""
-        executors = self._service.state.executors.values()
+        executors = self._context.state.executors.values()
         return {one.name for one in executors if one.alive or one.ended_at_ms >= job.submitted_at_ms}
 
     async def _ask(
@@ -152,11 +149,11 @@ class AttemptService:
             while left and loop.time() < until_s:
                 name = left.pop()
                 await next_turn()
-                if name not in (state := self._service.state).names:
+                if name not in (state := self._context.state).names:
                     missing[name] = f"executor {name} is gone"
                     continue
                 address = state.executors[state.names[name]].address
-                request = pb.AttemptsRequest(cluster_id=self._cluster_id(), job_uid=job.uid, executor=name)
+                request = pb.AttemptsRequest(cluster_id=self._context.raft.cluster_id, job_uid=job.uid, executor=name)
                 request.MergeFrom(query)
                 try:
                     reply = await self._channels.executor(address).Attempts(

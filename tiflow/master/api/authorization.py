@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied, ResourceExhausted
 from tiflow.framework.port import MASTER
-from tiflow.master.context import ID_CHARS_MAX, StateReader
+from tiflow.master.context import ID_CHARS_MAX, Context
 from tiflow.master.views.schedules import find_schedule
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
@@ -27,7 +27,7 @@ from tiflow.spec.model import DEFAULT_PROJECT, MASTER_GROUP, JobSpec
 
 
 async def check_projects(
-    reader: StateReader, principal: Principal, right: Right, request: Any, share: float
+    context: Context, principal: Principal, right: Right, request: Any, share: float
 ) -> tuple[Any, int]:
     """Check the request of a caller that is limited to some projects. Raises TiflowError.
 
@@ -37,12 +37,12 @@ async def check_projects(
     uid, project = 0, ""
     if right.job or right.uid:
         id, uid = field(request, right.job, ""), field(request, right.uid, 0)
-        job = (reader.state.job_of(uid) if uid else reader.state.jobs.get(id)) or await find_job(reader, id, uid)
+        job = (context.state.job_of(uid) if uid else context.state.jobs.get(id)) or await find_job(context, id, uid)
         uid, project = job.uid, job.spec.project
         if project not in principal.projects:
             principal.check_sees(project, f"job {id or uid}")
     if right.schedule:
-        state, name = await reader.read(), field(request, right.schedule, "")
+        state, name = await context.read(), field(request, right.schedule, "")
         if name in state.schedules or not right.spec:
             project = find_schedule(state, name).spec.project
             principal.check_sees(project, f"schedule {name}")
@@ -52,9 +52,9 @@ async def check_projects(
     if right.project:
         request = replace(request, project=_own_project(principal, request.project))
     only_reads = right.unarchives and hasattr(request, "holder") and not request.holder.attempt
-    unarchives = right.unarchives and uid not in reader.state.job_ids and not only_reads
+    unarchives = right.unarchives and uid not in context.state.job_ids and not only_reads
     if right.submits or right.adds or unarchives:
-        check_new(reader.state, principal, request, project, share, is_job=right.submits or unarchives)
+        check_new(context.state, principal, request, project, share, is_job=right.submits or unarchives)
     return request, uid
 
 
@@ -68,12 +68,12 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
     return request if is_allowed else replace(request, waiter=None)
 
 
-async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
+async def check_relayed(context: Context, principal: Principal, request: api.ReadExecutor) -> None:
     """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
     uid = _relayed_uid(request)
     right = rights.check(principal, f"Executor/{request.method}")
     if right.uid and principal.projects:
-        principal.check_sees((await find_job(reader, "", uid)).spec.project, f"the job with uid {uid}")
+        principal.check_sees((await find_job(context, "", uid)).spec.project, f"the job with uid {uid}")
 
 
 def subject_of(state: State, right: Right, request: Any) -> tuple[str, str]:
@@ -118,14 +118,14 @@ def _relayed_uid(request: api.ReadExecutor) -> int:
     return int(field(message, rights.RIGHTS[f"Executor/{request.method}"].uid, 0))
 
 
-async def find_job(reader: StateReader, id: str, uid: int) -> Job:
+async def find_job(context: Context, id: str, uid: int) -> Job:
     """Return a job by its uid or, if that is 0, by its id. Raises NotFound."""
-    if job := reader.state.job_of(uid) if uid else reader.state.jobs.get(id):
+    if job := context.state.job_of(uid) if uid else context.state.jobs.get(id):
         return job
-    state = await reader.read()
+    state = await context.read()
     if id or not uid:
-        return (await reader.find(state, id, uid))[1]
-    if job := state.job_of(uid) or (await reader.archived("", uid) or state).job_of(uid):
+        return (await context.find(state, id, uid))[1]
+    if job := state.job_of(uid) or (await context.archived("", uid) or state).job_of(uid):
         return job
     raise NotFound(f"job with uid {uid} not found: it was deleted")
 

@@ -1,26 +1,24 @@
 """The service for blobs: the leader's answers to clients and holders, and the store of this master."""
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from time import monotonic
 from typing import TypeVar
 
-from tiflow.config.master import DataConfig
 from tiflow.errors import (
     FailedPrecondition,
     NoSpace,
     NotFound,
-    NotLeader,
     PermissionDenied,
     ResourceExhausted,
     TiflowError,
     Unavailable,
 )
-from tiflow.master.blobs.replicator import Keeper
-from tiflow.master.context import StateReader
+from tiflow.master.api.tickets import TicketService
+from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.context import Context
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import EXECUTOR, Caller
 from tiflow.spec.blobs import Kept, Key, Orders, Part, Route, Sources
 from tiflow.spec.model import DEFAULT_PROJECT
@@ -38,99 +36,95 @@ READERS_PER_COPY, READER_S = 2, 30.0
 
 
 class BlobService:
-    """`ticket(executor uid, project, caller)` signs one."""
-
-    def __init__(
-        self,
-        reader: StateReader,
-        holder: Holder,
-        config: DataConfig,
-        masters: Sequence[str],
-        channels: Channels,
-        ticket: Callable[..., bytes],
-    ) -> None:
-        self._reader, self._holder, self._config = reader, holder, config
-        self._masters, self._channels, self._ticket = masters, channels, ticket
+    def __init__(self, context: Context, holder: Holder, tickets: TicketService) -> None:
+        self._context = context
+        self._holder = holder
+        self._tickets = tickets
+        self._config = context.config.data
+        self._masters = context.replica.addresses
+        self._channels = context.channels
         self._readers: dict[Key, dict[str, float]] = {}  #: of large blobs: since when they read
 
     @property
-    def _keeper(self) -> Keeper:
-        if (keeper := self._reader.leader.blobs) is None:
-            raise NotLeader
-        return keeper
+    def _replicator(self) -> BlobReplicator:
+        return self._context.leader.blobs
 
     # ---- on the leader
 
     async def keep_blobs(self, request: api.KeepBlobs, caller: Caller) -> Kept:
-        keeper, project = self._keeper, request.project
+        replicator, project = self._replicator, request.project
         keys = [Key(project, blob) for blob in request.blobs]
-        is_new = await self._lease(keeper, request, keys)
+        is_new = await self._lease(replicator, request, keys)
         kept, until_s = partial(Kept, project, self._config.lease.ms), monotonic() + WAIT_S_MAX
         if is_new and request.result is not None and len(keys) == 1:
-            self._adopt(keeper, keys[0], request)
-        while not request.only_lease and request.lease in keeper.catalog.leases:
-            places, entries = keeper.places(), keeper.catalog.entries
+            self._adopt(replicator, keys[0], request)
+        while not request.only_lease and request.lease in replicator.catalog.leases:
+            places, entries = replicator.places(), replicator.catalog.entries
             unsafe = [key for key in keys if not places.is_safe(entries[key])]
             missing = [key for key in unsafe if entries[key].holders.isdisjoint(places.live)]
             if not unsafe:
                 return kept(is_safe=True)
             if monotonic() >= until_s:
                 break
-            if keeper.awaits_executors:  # else the masters would get both copies
-                await keeper.wait(WAIT_S_MAX / 10)
+            if replicator.awaits_executors:  # else the masters would get both copies
+                await replicator.wait(WAIT_S_MAX / 10)
                 continue
             try:
-                keeper.replicate(places, unsafe)
-                if missing and not keeper.is_copying(missing[0]):
-                    if holder := await self._expect(keeper, missing, request.avoid):
+                replicator.replicate(places, unsafe)
+                if missing and not replicator.is_copying(missing[0]):
+                    if holder := await self._expect(replicator, missing, request.avoid):
                         lacking = {key for key in missing if key in entries and holder not in entries[key].holders}
-                        route = keeper.route(holder, partial(self._ticket, project=project, caller=caller))
+                        route = replicator.route(
+                            holder, partial(self._tickets.for_blobs, project=project, caller=caller)
+                        )
                         return kept(missing=tuple(at for at, key in enumerate(keys) if key in lacking), target=route)
                     continue
             except (NoSpace, NotFound) as error:
                 return kept(problem=str(error), is_full=isinstance(error, NoSpace))
-            await keeper.wait(until_s - monotonic())
+            await replicator.wait(until_s - monotonic())
         return kept()
 
-    async def _lease(self, keeper: Keeper, request: api.KeepBlobs, keys: list[Key]) -> bool:
+    async def _lease(self, replicator: BlobReplicator, request: api.KeepBlobs, keys: list[Key]) -> bool:
         """Begin or renew the lease. Return whether it is new."""
-        state, catalog, project = self._reader.state, keeper.catalog, request.project
+        state, catalog, project = self._context.state, replicator.catalog, request.project
         if project != DEFAULT_PROJECT and project not in state.projects:
             raise NotFound(f"project {project} not found; create it with `tiflow project set {project}`")
         if (known := catalog.leases.get(request.lease)) is not None and known.keys != keys:
             raise FailedPrecondition(f"lease = {request.lease}: has other data; draw a new one")
         if known is None and not request.only_lease:
             try:
-                catalog.check_quota(project, keys, keeper.quota_bytes(project))
+                catalog.check_quota(project, keys, replicator.quota_bytes(project))
             except ResourceExhausted:
-                await keeper.sweep()  # data may have been released just before
-                catalog.check_quota(project, keys, keeper.quota_bytes(project))
+                await replicator.sweep()  # data may have been released just before
+                catalog.check_quota(project, keys, replicator.quota_bytes(project))
         catalog.lease(request.lease, project, keys, monotonic() + self._config.lease.seconds, monotonic())
         return known is None
 
-    def _adopt(self, keeper: Keeper, key: Key, request: api.KeepBlobs) -> None:
+    def _adopt(self, replicator: BlobReplicator, key: Key, request: api.KeepBlobs) -> None:
         assert request.result is not None
-        job = self._reader.state.job_of(request.result.job_uid)
-        is_there = request.result.executor in self._reader.leader.sessions
-        if job and job.spec.project == key.project and is_there and not keeper.is_copying(key):
-            keeper.adopt(key, request.result)
+        job = self._context.state.job_of(request.result.job_uid)
+        is_there = request.result.executor in self._context.leader.sessions
+        if job and job.spec.project == key.project and is_there and not replicator.is_copying(key):
+            replicator.adopt(key, request.result)
 
-    async def _expect(self, keeper: Keeper, keys: list[Key], avoid: Sequence[str]) -> str:
-        """Return the holder that expects the blobs now; "" if it has refused. Raises as `Keeper.choose`."""
-        keeper.catalog.check_quota(keys[0].project, keys, keeper.quota_bytes(keys[0].project))  # after `only_lease`
+    async def _expect(self, replicator: BlobReplicator, keys: list[Key], avoid: Sequence[str]) -> str:
+        """Return the holder that expects the blobs now; "" if it has refused. Raises as `BlobReplicator.choose`."""
+        replicator.catalog.check_quota(
+            keys[0].project, keys, replicator.quota_bytes(keys[0].project)
+        )  # after `only_lease`
         size_bytes = sum(key.blob.size_bytes for key in keys)
-        holder = keeper.choose(keeper.places(), keeper.catalog.entries[keys[0]], size_bytes, avoid)
+        holder = replicator.choose(replicator.places(), replicator.catalog.entries[keys[0]], size_bytes, avoid)
         request = api.ExpectBlobs(holder, keys[0].project, tuple(key.blob for key in keys))
         try:
-            await self._channels.ask_holder(keeper.route(holder), request, EXPECT_S_MAX)
+            await self._channels.ask_holder(replicator.route(holder), request, EXPECT_S_MAX)
         except TiflowError as error:
-            keeper.note_failure(holder, size_bytes, error)
+            replicator.note_failure(holder, size_bytes, error)
             return ""
         return holder
 
     async def renew_leases(self, request: api.RenewLeases, caller: Caller) -> Sequence[str]:
-        catalog, now_s = self._keeper.catalog, monotonic()
-        sessions = () if request.renew or request.end else self._reader.leader.sessions.values()
+        catalog, now_s = self._replicator.catalog, monotonic()
+        sessions = () if request.renew or request.end else self._context.leader.sessions.values()
         if old := next((session.name for session in sessions if not session.machine), ""):
             raise FailedPrecondition(f"executor {old} has an older release; upgrade it")
         for id in request.end:
@@ -141,13 +135,13 @@ class BlobService:
         return [id for id in request.renew if id not in catalog.leases]
 
     async def find_blobs(self, request: api.FindBlobs, caller: Caller) -> Sources:
-        keeper = self._keeper
-        live, is_busy = keeper.places().live, False
+        replicator = self._replicator
+        live, is_busy = replicator.places().live, False
         routes: dict[str, int] = {}
         rank = {holder: (holder in self._masters, random.random()) for holder in live}  # one order: fewer requests
         found = []
         for key in (Key(request.project, blob) for blob in request.blobs):
-            entry = keeper.catalog.entries.get(key)
+            entry = replicator.catalog.entries.get(key)
             holders = sorted(
                 filter(live.__contains__, entry.holders - {request.holder}) if entry else (), key=rank.__getitem__
             )
@@ -159,8 +153,8 @@ class BlobService:
             ):
                 holders, is_busy = [], True
             found.append(tuple(routes.setdefault(holder, len(routes)) for holder in holders[:SOURCES_MAX]))
-        ticket = partial(self._ticket, project=request.project, caller=caller)
-        return Sources(tuple(keeper.route(holder, ticket) for holder in routes), tuple(found), is_busy)
+        ticket = partial(self._tickets.for_blobs, project=request.project, caller=caller)
+        return Sources(tuple(replicator.route(holder, ticket) for holder in routes), tuple(found), is_busy)
 
     def _admit(self, key: Key, reader: str, holders: Sequence[str]) -> bool:
         since_s = monotonic() - READER_S
@@ -172,30 +166,30 @@ class BlobService:
         return is_admitted
 
     async def refuse_placement(self, request: api.RefusePlacement, caller: Caller) -> bool:
-        state, placing, principal = self._reader.state, self._reader.leader.placing, caller.principal
+        state, placer, principal = self._context.state, self._context.leader.placer, caller.principal
         if (row := state.placements.get(request.placement)) is None:
             return False
         if principal.kind == EXECUTOR and state.names.get(principal.name) != row.executor:
             raise PermissionDenied(f"placement {row.id} is not on {principal}")
-        return placing.refusals.add(state, (row.uid, row.group), row.executor, placing.targets(), monotonic())
+        return placer.refusals.add(state, (row.uid, row.group), row.executor, placer.targets(), monotonic())
 
     async def report_blobs(self, request: api.ReportBlobs, caller: Caller) -> Orders:
-        keeper, principal = self._keeper, caller.principal
-        session = self._reader.leader.sessions.get(request.holder)
+        replicator, principal = self._replicator, caller.principal
+        session = self._context.leader.sessions.get(request.holder)
         if principal.kind == EXECUTOR:
             is_other = session is not None and principal.proof == "certificate" and session.name != principal.name
             if is_other or request.holder in self._masters:
                 raise PermissionDenied(f"{principal} may only report its own data")
         if session is None and request.holder not in self._masters:
             raise Unavailable("this executor has no session with the leader")
-        orders = keeper.take_report(request)
+        orders = replicator.take_report(request)
         if orders.remove:
-            await self._reader.read()  # a newer leader may need them
+            await self._context.read()  # a newer leader may need them
         return orders
 
     async def read_first(self, key: Key) -> bytes:
         """Return the first part of a blob. Raises TiflowError."""
-        entry, live = self._keeper.catalog.entries.get(key), self._keeper.places().live
+        entry, live = self._replicator.catalog.entries.get(key), self._replicator.places().live
         for holder in filter(live.__contains__, list(entry.holders) if entry else ()):
             for part in await self._relay(api.ReadBlobs(holder, key.project, (key.blob,))):
                 return part.data
@@ -220,7 +214,7 @@ class BlobService:
         await self._holder.copy_blobs(request)
 
     async def _relay(self, request: api.HolderRequest[T]) -> T:
-        executor = self._reader.state.executors.get(request.holder)
+        executor = self._context.state.executors.get(request.holder)
         if request.holder in self._masters:
             route = Route(request.holder, request.holder)
         elif executor is not None and executor.alive:

@@ -10,22 +10,19 @@ from google.protobuf.message import DecodeError
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.config.master import MasterConfig
 from tiflow.daemon.log import recent_lines
 from tiflow.daemon.pacing import next_turn
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
-from tiflow.raft.node import RaftNode
+from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.rpc.host import host_info
 from tiflow.rpc.status import from_rpc_error
 from tiflow.rpc.to_masters import OPTIONS
-from tiflow.rpc.to_peers import Channels
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.model import Executor
 from tiflow.security.principal import Caller
-from tiflow.security.tls import Credentials, Tls, open_aio_channel
+from tiflow.security.tls import Tls, open_aio_channel
 from tiflow.spec.diagnosis import OLD_RELEASE, HostInfo
 from tiflow.spec.masking import masked_settings
 
@@ -38,14 +35,12 @@ _OPTIONS = tuple((dict(OPTIONS) | {"grpc.max_receive_message_length": REPLY_BYTE
 
 
 class HostService:
-    def __init__(
-        self, config: MasterConfig, raft: RaftNode, machine: Machine, channels: Channels, credentials: Credentials
-    ) -> None:
-        self._config = config
-        self._raft = raft
-        self._machine = machine
-        self._channels = channels
-        self._credentials = credentials
+    def __init__(self, context: Context) -> None:
+        self._config = config = context.config
+        self._raft = context.raft
+        self._machine = context.machine
+        self._channels = context.channels
+        self._credentials = context.identity.credentials
         self._masters = config.raft.peers or (config.advertise_addr,)
         self._connections = asyncio.Semaphore(CONNECTIONS_MAX)
         self._answers: dict[str, HostInfo] = {}  #: by the uid of the executor

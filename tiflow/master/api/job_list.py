@@ -12,6 +12,7 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive
 from tiflow.master.views.jobs import archived_info, job_info
+from tiflow.master.views.tasks import LIST_MAX
 from tiflow.meta.queries import History
 from tiflow.meta.records import JobRow
 from tiflow.rpc import api
@@ -21,7 +22,6 @@ from tiflow.sched.state.model import JOB_TERMINAL
 from tiflow.spec.job_filter import STATES, JobFilter, parse_states
 from tiflow.spec.views import JobInfo, JobPage
 
-LIST_MAX = 1_000
 LISTED_GROUPS_MAX = 10_000  #: maximum number of groups and labels in a page of jobs: about 1 MB
 QUERY_ROWS_MAX = 250
 WALKED_MAX = 5_000  #: jobs in the state that one request looks at

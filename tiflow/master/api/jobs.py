@@ -1,11 +1,11 @@
-"""The service for jobs: one method per request in `rpc.api`, called by the gRPC layer.
+"""The handlers of the requests about jobs.
 
 Every method runs on the leader; on a follower it raises `NotLeader` with the leader's address. Reads pass a barrier,
 so that an answer is never older than its request.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import astuple, replace
@@ -13,35 +13,28 @@ from msgspec.structs import astuple, replace
 from tiflow.base.ids import is_new_id
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
-from tiflow.master.api.job_list import LIST_MAX, list_jobs
+from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.archive.archive import DatabaseArchive
 from tiflow.master.auth.redaction import shown_spec, shown_steps
-from tiflow.master.context import StateReader, job_not_found
+from tiflow.master.context import Context, job_not_found
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.steps import step_page
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.replica.retry_policy import with_retry_policy
 from tiflow.master.sessions.session import preparations
 from tiflow.master.views.jobs import check_task, data_bytes, first_error, job_info, last_failure, open_steps
 from tiflow.master.views.schedules import find_schedule
-from tiflow.master.views.tasks import get_grid
+from tiflow.master.views.tasks import LIST_MAX, get_grid
 from tiflow.master.views.wait_reasons import Reason, WaitReasons
-from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
-from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.dependencies import why_not
 from tiflow.sched.apply.jobs import Submitted, id_is_taken, new_groups, runs_again
-from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.pools import revoked_ranges
 from tiflow.sched.apply.step_retry import repeated_steps
 from tiflow.sched.apply.steps import end_of
 from tiflow.sched.plan.explain import explain, with_job
 from tiflow.sched.state.attempt_log import steps_of, steps_of_task
 from tiflow.sched.state.commands import (
-    AddGroup,
     CancelJob,
-    CancelTasks,
-    CloseGroups,
     DeleteJob,
     PauseJob,
     RerunLost,
@@ -51,11 +44,10 @@ from tiflow.sched.state.commands import (
     SubmitJob,
     UpdateJob,
 )
-from tiflow.sched.state.model import ArchivedJob, FollowUp, Group, Job, Story, job_state
+from tiflow.sched.state.model import ArchivedJob, FollowUp, Job, Story
 from tiflow.security.principal import Caller
-from tiflow.spec.follow_ups import all_groups, changed
-from tiflow.spec.model import DURABLE_RETRY, GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
-from tiflow.spec.rules import Length, is_generated_id
+from tiflow.spec.follow_ups import all_groups
+from tiflow.spec.rules import is_generated_id
 from tiflow.spec.steps import StepPage
 from tiflow.spec.views import (
     EventPage,
@@ -65,7 +57,6 @@ from tiflow.spec.views import (
     JobPage,
     JobStory,
     JobUpdate,
-    PoolInfo,
     TaskStep,
 )
 
@@ -74,24 +65,21 @@ from tiflow.spec.views import (
 GROUP_S = 0.01
 
 
-class Service(StateReader):
-    """The methods for jobs. `retry` is the retry policy of tasks whose job does not set one."""
-
-    def __init__(self, name: str, raft: RaftNode, machine: Machine, proposer: Proposer, retry: RetryPolicy) -> None:
-        super().__init__(name, raft, machine)
-        self._proposer = proposer
-        self.retry = retry
+class JobService:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._proposer = context.proposer
         self._submitting = 0
         self._reasons = WaitReasons()
 
     # ---- jobs
 
     async def submit_job(self, request: api.SubmitJob, caller: Caller) -> JobInfo:
-        leader = self.leader
-        received_at_ms = leader.wall_ms() if leader.traces else 0
-        spec = self.with_retry_policy(request.spec)
+        leader = self._context.leader
+        received_at_ms = self._proposer.wall_ms() if leader.traces else 0
+        spec = with_retry_policy(request.spec, self._context.retry)
         if request.waiter is not None:
-            spec = leader.waits.inherit_priority(self.state, request.waiter, spec)
+            spec = leader.waits.inherit_priority(self._context.state, request.waiter, spec)
         token_at_ms = self._proposer.log_time_ms(request.token_at_ms)
         command = await self._proposer.admit(SubmitJob(spec, request.token, token_at_ms, caller.name))
         if (earlier := await self.check_id(command)) is not None:
@@ -101,7 +89,7 @@ class Service(StateReader):
             if self._submitting > 1:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % GROUP_S)
             # finish even if the caller disconnects: the lease of the job's client must begin
-            job = await asyncio.shield(self._submit(self.leader, command))
+            job = await asyncio.shield(self._submit(self._context.leader, command))
             if leader.traces:
                 leader.traces.submitted(job.uid, received_at_ms)
             return job
@@ -109,31 +97,29 @@ class Service(StateReader):
             self._submitting -= 1
 
     async def clone_job(self, request: api.CloneJob, caller: Caller) -> JobInfo:
-        _, job = await self.find(await self.read(), request.id)
+        _, job = await self._context.find(await self._context.read(), request.id)
         if job.spec.is_pool:
             raise FailedPrecondition(f"job {job.id} is a pool, whose calls come from its program; run that again")
-        self._check_stored(job)
+        self._context.leader.blobs.check_stored(job)
         spec = replace(job.spec, id=request.new_id, client_ttl_ms=0)
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
-    def _check_stored(self, job: Job) -> None:
-        if (blobs := self.leader.blobs) is not None:
-            blobs.check_stored(job)
-
     async def check_job(self, request: api.CheckJob, caller: Caller) -> JobInfo:
-        command = SubmitJob(self.with_retry_policy(request.spec), "dry run", self._proposer.now_ms())
+        command = SubmitJob(with_retry_policy(request.spec, self._context.retry), "dry run", self._proposer.now_ms())
         command = await self._proposer.admit(command)
         await self.check_id(command)
-        state = with_job(await self.read(), command)
+        state = with_job(await self._context.read(), command)
         job = state.jobs[command.spec.id]
-        reasons = explain(state, job.uid, command.token_at_ms, self.leader.placing.targets(), lambda uid, group: 0)
+        reasons = explain(
+            state, job.uid, command.token_at_ms, self._context.leader.placer.targets(), lambda uid, group: 0
+        )
         waiting = [reason.summary async for reason in in_slices(reasons)]
         return replace(job_info(state, job), uid=0, revision=0, waiting=tuple(waiting))
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
         Raises AlreadyExists, Unavailable. While a database is down, the id counts as free."""
-        job_id, archive, known = command.spec.id, self.archive, self.state.archived_jobs
+        job_id, archive, known = command.spec.id, self._context.archive, self._context.state.archived_jobs
         is_unknown = not is_new_id(job_id, self._proposer.wall_ms()) if is_generated_id(job_id) else known.lacks_ids
         if not is_unknown or archive is None or not archive.has_jobs:
             return None
@@ -143,42 +129,31 @@ class Service(StateReader):
         for job, token in found.items():
             if token == command.token:
                 return await self.submitted_info(job)
-        if found and job_id not in (await self.read()).jobs:
+        if found and job_id not in (await self._context.read()).jobs:
             raise id_is_taken(job_id)
         return None
 
-    def with_retry_policy(self, spec: JobSpec) -> JobSpec:
-        """Return the spec with the masters' retry policy for tasks that do not set one."""
-        return changed(spec, self._with_own_retry_policy)
-
-    def _with_own_retry_policy(self, spec: JobSpec) -> JobSpec:
-        Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
-        defaults = MEMBER_RETRY if spec.framework else DURABLE_RETRY if spec.durable else self.retry
-        groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
-        return replace(spec, groups=tuple(groups))
-
     async def _submit(self, leader: Leader, command: SubmitJob) -> JobInfo:
         new = Job(command.spec.id, 0, command.spec, command.token, 0)
-        leader.placing.place_new(new, new_groups(new))
+        leader.placer.place_new(new, new_groups(new))
         job = await self._proposer.propose(command)
         if isinstance(job, Job):
-            leader.clients.begin(job)
-            if leader.blobs is not None:
-                leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
+            leader.pool_leases.begin(job)
+            leader.blobs.note_job(job.uid, job.spec.project, all_groups(job.spec))
         spec = command.spec
-        if self.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
+        if self._context.state.waiting or spec.client_ttl_ms or spec.job_timeout_ms or spec.queue_timeout_ms:
             leader.wake()
         return await self.submitted_info(job)
 
     async def submitted_info(self, job: Submitted | ArchivedJob) -> JobInfo:
         """Return the answer to a submission. After a repeated one, the job may be archived or deleted."""
         try:
-            return job_info(*await self.find(self.state, job.id, job.uid))
+            return job_info(*await self._context.find(self._context.state, job.id, job.uid))
         except (NotFound, Unavailable):
             return JobInfo(job.id, job.uid)
 
     async def get_job(self, request: api.GetJob, caller: Caller) -> JobInfo:
-        state, job = await self.find(await self.read(), request.id)
+        state, job = await self._context.find(await self._context.read(), request.id)
         info = job_info(state, job)
         groups = state.groups_of(job)
         error = info.error
@@ -186,11 +161,11 @@ class Service(StateReader):
         if not (job.spec.durable or (job.spec.framework and error)):
             error = ": ".join(text for text in (error, first_error(state, job)) if text)
         waiting = [f"{one.name}: {why_not(job, one, groups)}" for one in groups if one.skipped]
-        leader = self.reading_leader
+        leader = self._context.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
         waiting += preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
         waiting += [one.summary for one in await self._explain(job)] if leader else []
-        self.record_wait(request.waiter, job.uid)
+        self._context.record_wait(request.waiter, job.uid)
         return replace(
             info,
             error=error,
@@ -206,57 +181,57 @@ class Service(StateReader):
         """Return "" if the job has no parent, or if that was deleted or cannot be read."""
         if job.parent is None:
             return ""
-        uid, state = job.parent[0], self.state
+        uid, state = job.parent[0], self._context.state
         with suppress(Unavailable):
-            state = state if uid in state.job_ids else await self.archived("", uid) or state
+            state = state if uid in state.job_ids else await self._context.archived("", uid) or state
         return state.job_ids.get(uid, "")
 
     async def _follow_up_info(self, follow_up: FollowUp) -> FollowUpInfo:
         if not follow_up.id:
             return FollowUpInfo("", "NotStarted", follow_up.refusal)
         try:
-            state, job = await self.find(self.state, follow_up.id, follow_up.uid)
+            state, job = await self._context.find(self._context.state, follow_up.id, follow_up.uid)
         except (NotFound, Unavailable) as error:
             return FollowUpInfo(follow_up.id, "Unknown", str(error))
         info = job_info(state, job)
         reasons = [job.failure, first_error(state, job)] if info.state == "Failed" else []
         if not info.ended:
             reasons = [last_failure(state, job)]
-            reasons += [one.summary for one in await self._explain(job)][:1] if self.reading_leader else []
+            reasons += [one.summary for one in await self._explain(job)][:1] if self._context.reading_leader else []
         return FollowUpInfo(job.id, info.state, "; ".join(filter(None, reasons)))
 
     async def explain_job(self, request: api.ExplainJob, caller: Caller) -> Sequence[Explanation]:
-        _, job = await self.find(await self.read(), request.id)
+        _, job = await self._context.find(await self._context.read(), request.id)
         return await self._explain(job)
 
     async def _explain(self, job: Job) -> list[Explanation]:
         reasons = []
-        for reason in _explanations(self.leader, job.uid):
+        for reason in _explanations(self._context.leader, job.uid):
             reasons.append(reason)
             # let other tasks run: a job may have a hundred groups, and a cluster thousands of executors
             await asyncio.sleep(0)
         return reasons
 
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
-        page = await list_jobs(await self.read(), self.archive, request, caller.principal.projects)
+        page = await list_jobs(await self._context.read(), self._context.archive, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
         jobs = (replace(job, waiting=(reasons[job.uid].text,)) if job.uid in reasons else job for job in page.jobs)
         return replace(page, jobs=tuple(jobs))
 
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:
         """See `WaitReasons.of`. A follower knows none."""
-        leader = self.reading_leader
+        leader = self._context.reading_leader
         return await self._reasons.of(jobs, lambda uid: _explanations(leader, uid)) if leader else {}
 
     async def job_events(self, request: api.JobEvents, caller: Caller) -> EventPage:
-        _, job = await self.find(await self.read(), request.id)
-        if self.archive is None:
+        _, job = await self._context.find(await self._context.read(), request.id)
+        if self._context.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
         after = (request.after_revision, request.after_seq)
-        return await self.archive.events(job.uid, after, min(request.limit, LIST_MAX))
+        return await self._context.archive.events(job.uid, after, min(request.limit, LIST_MAX))
 
     async def get_job_story(self, request: api.GetJobStory, caller: Caller) -> JobStory:
-        state, job = await self.find(await self.read(), request.id)
+        state, job = await self._context.find(await self._context.read(), request.id)
         if request.index is not None:
             check_task(state, job, request.group, request.index)
         story = state.stories.get(job.uid) or Story(job.uid)
@@ -264,9 +239,9 @@ class Service(StateReader):
         return JobStory(tuple([TaskStep(*astuple(step)) async for step in in_slices(steps)]), story.omitted)
 
     async def watch_job(self, request: api.WatchJob, caller: Caller) -> AsyncIterator[JobUpdate]:
-        self.record_wait(request.waiter, request.uid)
-        async for update in Watch(self, request).updates():
-            self.record_wait(request.waiter, update.job.uid)
+        self._context.record_wait(request.waiter, request.uid)
+        async for update in Watch(self._context, request).updates():
+            self._context.record_wait(request.waiter, update.job.uid)
             yield update
 
     async def cancel_job(self, request: api.CancelJob, caller: Caller) -> JobInfo:
@@ -283,9 +258,9 @@ class Service(StateReader):
 
     async def retry_job(self, request: api.RetryJob, caller: Caller) -> JobInfo:
         uid = await self._uid(request.id, request.uid, caller)
-        job = (await self.find(await self.read(), request.id, uid))[1]
+        job = (await self._context.find(await self._context.read(), request.id, uid))[1]
         if job.retry_token != request.token:
-            self._check_stored(job)
+            self._context.leader.blobs.check_stored(job)
             if job.spec.durable and job.ended_at_ms and not job.parent:
                 await self._unarchive_with_children(job)
         return await self.run_again(
@@ -295,23 +270,25 @@ class Service(StateReader):
     async def _unarchive_with_children(self, job: Job) -> None:
         """A retry of a durable job continues its children in the same command."""
         jobs = [(job.id, job.uid)]
-        for id, uid in jobs if self.archive else ():
-            assert self.archive is not None
-            await self.archive.unarchive(id, uid)
-            jobs += [(step.child_id, step.child_uid) for step in repeated_steps(self.state, uid) if step.child_uid]
+        for id, uid in jobs if self._context.archive else ():
+            assert self._context.archive is not None
+            await self._context.archive.unarchive(id, uid)
+            jobs += [
+                (step.child_id, step.child_uid) for step in repeated_steps(self._context.state, uid) if step.child_uid
+            ]
 
     async def _uid(self, job_id: str, uid: int, caller: Caller) -> int:
         """Return the uid to which a command is limited; 0: none. Raises NotFound and PermissionDenied for `uid`."""
-        return (await self.find(await self.read(), job_id, uid))[1].uid if uid else caller.job_uid
+        return (await self._context.find(await self._context.read(), job_id, uid))[1].uid if uid else caller.job_uid
 
     async def run_again(self, command: RetryTasks) -> JobInfo:
         """Apply the command, and return the job."""
         await self.change(command, command.job_id)
-        return job_info(*await self.find(self.state, command.job_id))
+        return job_info(*await self._context.find(self._context.state, command.job_id))
 
     async def change(self, command: RetryTasks | RerunLost | UpdateJob, job_id: str) -> None:
         """Apply a command that can change an ended job, which may be archived."""
-        leader, archive = self.leader, self.archive
+        leader, archive = self._context.leader, self._context.archive
         try:
             await self._proposer.propose(command)
         except NotFound:
@@ -323,28 +300,28 @@ class Service(StateReader):
 
     async def _order(self, command: CancelJob | PauseJob | ResumeJob) -> JobInfo:
         """Apply a command to a job. An archived job has ended, so it is returned unchanged."""
-        leader = self.leader
+        leader = self._context.leader
         try:
             await self._proposer.propose(command)
         except NotFound:
-            if (archived := await self.archived(command.job_id, command.uid)) is not None:
+            if (archived := await self._context.archived(command.job_id, command.uid)) is not None:
                 return job_info(archived, archived.jobs[command.job_id])
             await self._proposer.propose(command)  # it may have been unarchived in the meantime
         leader.wake()  # send the change to the executors
-        return job_info(*await self.find(self.state, command.job_id))
+        return job_info(*await self._context.find(self._context.state, command.job_id))
 
     async def delete_job(self, request: api.DeleteJob, caller: Caller) -> None:
         """Delete the job, and archived jobs with the same id."""
         job_uid = await self._uid(request.id, request.uid, caller)
-        leader, archive = self.leader, self.archive
-        job = self.state.jobs.get(request.id)
-        uid_max = job_uid or self.state.revision  # later jobs with the same id are not deleted
+        leader, archive = self._context.leader, self._context.archive
+        job = self._context.state.jobs.get(request.id)
+        uid_max = job_uid or self._context.state.revision  # later jobs with the same id are not deleted
         in_state = True
         try:
             await self._proposer.propose(DeleteJob(request.id, job_uid))
         except NotFound:
             in_state = False
-        state = self.state
+        state = self._context.state
         if in_state and job is not None and job.uid not in state.job_ids:
             leader.job_deleted(job.uid)
         try:
@@ -356,44 +333,34 @@ class Service(StateReader):
         for uid in archived:
             leader.job_deleted(uid)
         if not (in_state or archived):
-            if (job := self.state.jobs.get(request.id)) is None or job.uid > uid_max:
+            if (job := self._context.state.jobs.get(request.id)) is None or job.uid > uid_max:
                 raise job_not_found(request.id)
             await self.delete_job(request, caller)  # it was unarchived in the meantime
 
     async def rerun_lost(self, request: api.RerunLost, caller: Caller) -> JobInfo:
         others_from = -1 if request.others_from is None else request.others_from
         command = RerunLost(request.uid, request.row, request.index, request.missing, others_from)
-        if not runs_again(self.state, command):
+        if not runs_again(self._context.state, command):
             await self.change(command, request.id)
-        return job_info(*await self.find(self.state, request.id, request.uid))
+        return job_info(*await self._context.find(self._context.state, request.id, request.uid))
 
     async def get_grid(self, request: api.GetGrid, caller: Caller) -> tuple[int, bytes]:
-        return await get_grid(*await self.find(await self.read(), request.id), request.group)
-
-    def record_wait(self, task: api.Task | None, job_uid: int) -> None:
-        """Record that a task waits for a job, if the request came from a task. Raises ResourceExhausted if too many
-        tasks wait."""
-        if task is not None and job_uid in self.state.job_ids:
-            self.leader.record_wait(task, job_uid)
-
-    def samples(self) -> Iterable[tuple[str, str, pb.Sample]]:
-        """Return (job id, name of the member, metric) for all running members; nothing on a follower."""
-        return self._leader.members.samples() if self._leader is not None else ()
+        return await get_grid(*await self._context.find(await self._context.read(), request.id), request.group)
 
     # ---- durable jobs
 
     async def send_signal(self, request: api.SendSignal, caller: Caller) -> None:
-        leader, uid = self.leader, request.uid or caller.job_uid
+        leader, uid = self._context.leader, request.uid or caller.job_uid
         try:
             await self._proposer.propose(SendSignal(request.id, uid, request.token, request.name, request.data))
         except NotFound:
-            state, job = await self.find(await self.read(), request.id, uid)  # it may be archived
+            state, job = await self._context.find(await self._context.read(), request.id, uid)  # it may be archived
             if request.token not in state.steps.of(job.uid).signals:
                 raise FailedPrecondition(f"job {job.id} takes no more signals, because it has ended") from None
         leader.wake()
 
     async def list_steps(self, request: api.ListSteps, caller: Caller) -> StepPage:
-        state, job = await self.find(await self.read(), request.id, request.uid)
+        state, job = await self._context.find(await self._context.read(), request.id, request.uid)
         if not job.spec.durable:
             raise FailedPrecondition(f"job {job.id} has no steps, because it is not a function of @tiflow.job")
         if request.only_end:
@@ -405,7 +372,7 @@ class Service(StateReader):
         )
 
     async def start_job(self, request: api.StartJob, caller: Caller) -> JobInfo:
-        spec = find_schedule(await self.read(), request.name).spec
+        spec = find_schedule(await self._context.read(), request.name).spec
         caller.principal.check_sees(spec.project, f"schedule {request.name}")  # it may be another one by now
         if not spec.durable:
             raise FailedPrecondition(
@@ -418,60 +385,7 @@ class Service(StateReader):
         )
         return await self.submit_job(api.SubmitJob(spec, request.token, request.token_at_ms), caller)
 
-    # ---- open jobs
-
-    async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
-        uid, drop = request.uid, request.drop
-        self.record_wait(request.waiter, uid)
-        group = replace(request.group, retry=request.group.retry.with_defaults(self.retry))
-        command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
-        leader = self.leader
-        leader.placing.place_new(self.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])
-        job = await self._proposer.propose(command)
-        leader.clients.renew(uid)
-        if gone := [name for name in drop if (uid, name) not in self.state.groups]:
-            leader.orders.drop_groups(uid, gone)
-        if self.state.waiting:
-            leader.wake()
-        info = self._pool_info(job, tuple(name for name in drop if (uid, name) in self.state.groups))
-        if group.packages is None:
-            return info
-        # a busy pool sends no `RenewClient`
-        return replace(info, preparing=tuple(preparations(leader.sessions.values(), uid)))
-
-    async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
-        leader = self.leader
-        await self._proposer.propose(CloseGroups(request.uid))
-        return await self._renewed(leader, request.uid)
-
-    async def cancel_tasks(self, request: api.CancelTasks, caller: Caller) -> tuple[tuple[int, int], ...]:
-        leader = self.leader
-        command = CancelTasks(request.uid, request.group, request.start, request.stop, request.force)
-        await self._proposer.propose(command)
-        if request.force:
-            leader.orders.revoke_tasks(request.uid, request.group)
-        # from the state, so that a repeated request gets the same reply
-        return revoked_ranges(self.state, (request.uid, request.group), request.start, request.stop)
-
-    async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
-        return await self._renewed(self.leader, request.uid)
-
-    async def _renewed(self, leader: Leader, uid: int) -> PoolInfo:
-        leader.clients.renew(uid)
-        job = self.state.job_of(uid)
-        if job is not None:
-            return replace(self._pool_info(job), preparing=tuple(preparations(leader.sessions.values(), uid)))
-        if (archived := await self.archived("", uid)) is None:
-            raise NotFound(f"job with uid {uid} not found: it was deleted")
-        (job,) = archived.jobs.values()
-        return PoolInfo(archived.summary.states[uid], job.failure, ())
-
-    def _pool_info(self, job: Job, kept: tuple[str, ...] = ()) -> PoolInfo:
-        state = self.state
-        job = state.job_of(job.uid) or job
-        return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept)
-
 
 def _explanations(leader: Leader, uid: int) -> Iterator[Explanation]:
     yield from leader.members.explain(uid)
-    yield from leader.placing.explain(uid)
+    yield from leader.placer.explain(uid)

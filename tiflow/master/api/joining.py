@@ -1,19 +1,15 @@
-"""The service that signs the keys of executors. See `master.service` for the conventions."""
+"""The service that signs the keys of executors."""
 
 import asyncio
 import hashlib
 import time
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
 
-from tiflow.base.values import is_loopback
+from tiflow.base.values import is_loopback, parse_address
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated
-from tiflow.master.auth.authentication import Authenticator
-from tiflow.master.auth.identity import MasterIdentity
-from tiflow.master.context import StateReader
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.context import Context
 from tiflow.rpc import api
 from tiflow.sched.state.commands import AdmitExecutor, RevokeCertificates, UseToken
 from tiflow.sched.state.model import Access, JoinedExecutor
@@ -25,23 +21,15 @@ RESOLVE_S = 1.0
 
 
 class JoinService:
-    """`hosts` are the names by which clients call masters, and `ttl_ms` is the validity of a certificate."""
-
-    def __init__(
-        self,
-        reader: StateReader,
-        proposer: Proposer,
-        identity: MasterIdentity,
-        authenticator: Authenticator,
-        hosts: Iterable[str],
-        ttl_ms: int,
-    ) -> None:
-        self._reader = reader
-        self._proposer = proposer
-        self._identity = identity
-        self._authenticator = authenticator
-        self._hosts = [host for host in hosts if not is_loopback(host)]
-        self._ttl = timedelta(milliseconds=ttl_ms)
+    def __init__(self, context: Context) -> None:
+        config = context.config
+        self._context = context
+        self._proposer = context.proposer
+        self._identity = context.identity
+        self._authenticator = context.authenticator
+        hosts = [*config.http.allowed_hosts, *(parse_address(one, "peers")[0] for one in context.replica.addresses)]
+        self._hosts = [host for host in hosts if not is_loopback(host)]  #: the names by which clients call masters
+        self._ttl = timedelta(milliseconds=config.security.executor_cert_ttl.ms)  #: the validity of a certificate
 
     async def get_authority(self, request: api.GetAuthority, caller: Caller) -> str:
         if request.for_executor:
@@ -56,7 +44,7 @@ class JoinService:
         host = await self._allowed_host(request.host, caller.peer)
         if await self._allowed_host(name, caller.peer) != name:  # some clients take the common name for a host
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
-        access = (await self._reader.read()).access
+        access = (await self._context.read()).access
         self._authenticator.check(principal)  # it may have been revoked in the meantime
         if f"{name}/{principal.proof_id}" in access.revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new one")
@@ -72,11 +60,11 @@ class JoinService:
             await self._proposer.propose(AdmitExecutor(JoinedExecutor(name, caller.peer, key_digest)))
         elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(UseToken(principal.proof_id, key_digest))
-        if principal.role == JOIN and _belongs_to_stranger(self._reader.state.access, name, key_digest):
+        if principal.role == JOIN and _belongs_to_stranger(self._context.state.access, name, key_digest):
             # the owner of the token takes over the name, so the stranger must not keep a certificate for it
-            leader = self._reader.leader
+            leader = self._context.leader
             await self._proposer.propose(RevokeCertificates(name))
-            leader.orders.send_access()
+            leader.dispatcher.send_access()
             return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
 

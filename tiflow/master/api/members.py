@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from tiflow.daemon.offload import offload
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
 from tiflow.framework.port import CHECK_UPDATE, MASTER, RESTARTED
-from tiflow.master.api.jobs import Service
+from tiflow.master.api.jobs import JobService
 from tiflow.master.archive.archive import Archive
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.context import Context
+from tiflow.master.replica.retry_policy import with_retry_policy
 from tiflow.meta.checkpoints import Holder
 from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.to_peers import Channels
 from tiflow.sched.apply.jobs import id_is_taken
 from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.query.tasks import job_state
@@ -33,25 +33,26 @@ CHECK_PAUSE_S = 0.1
 CHANGED_KEYS_MAX = 50  #: keys that the history of a job names for one update
 
 
-class FrameworkService:
+class MemberService:
     """The methods for long-running jobs. `jobs` is the service for all jobs."""
 
-    def __init__(self, jobs: Service, proposer: Proposer, channels: Channels) -> None:
+    def __init__(self, context: Context, jobs: JobService) -> None:
+        self._context = context
         self._jobs = jobs
-        self._proposer = proposer
-        self._channels = channels
+        self._proposer = context.proposer
+        self._channels = context.channels
         self._continuing = asyncio.Lock()  #: so that two requests cannot continue the same work
 
     # ---- users
 
     async def restart_job(self, request: api.RestartJob, caller: Caller) -> JobInfo:
-        job = self._jobs.state.jobs.get(request.id)
+        job = self._context.state.jobs.get(request.id)
         async with self._continuing if job is None or job.ended_at_ms else nullcontext():
             return await self._restart(request, caller)
 
     async def _restart(self, request: api.RestartJob, caller: Caller) -> JobInfo:
-        leader, member = self._jobs.leader, request.member
-        state, job = await self._jobs.find(self._jobs.state, request.id)
+        leader, member = self._context.leader, request.member
+        state, job = await self._context.find(self._context.state, request.id)
         if not job.spec.framework:
             raise FailedPrecondition(
                 f"job {job.id} has no job master to restart; `tiflow job retry {job.id}` runs its failed tasks again"
@@ -60,7 +61,7 @@ class FrameworkService:
             return await self._jobs.submitted_info(job)
         if job.ended_at_ms:
             await self._check_not_continued(job)
-            state, job = await self._jobs.find(self._jobs.state, job.id, job.uid)
+            state, job = await self._context.find(self._context.state, job.id, job.uid)
         if member and (job.uid, member) not in state.groups:
             names = ", ".join(list(state.group_names[job.uid])[:20])
             raise NotFound(f"member {member[:128]} of job {job.id} not found; its members are {names}")
@@ -68,26 +69,26 @@ class FrameworkService:
             raise FailedPrecondition(f"{member} of job {job.id} has ended and cannot be restarted")
         running = [row for row in state.placements_of(job.uid) if member in ("", row.group) and not job.closed]
         info = await self._jobs.run_again(RetryTasks(job.id, request.token, job.uid, group=member, by=caller.name))
-        leader.orders.restart(running, 0, TASKS_PER_JOB_MAX, RESTARTED)
+        leader.dispatcher.restart(running, 0, TASKS_PER_JOB_MAX, RESTARTED)
         return info
 
     async def continue_job(self, request: api.ContinueJob, caller: Caller) -> JobInfo:
-        spec = self._jobs.with_retry_policy(request.spec)
+        spec = with_retry_policy(request.spec, self._context.retry)
         command = SubmitJob(spec, request.token, self._proposer.log_time_ms(request.token_at_ms), caller.name)
         command = await self._proposer.admit(command)  # first, because the state may change in the meantime
-        current = await self._jobs.read()
+        current = await self._context.read()
         if (known := current.jobs.get(spec.id)) is not None:
             if known.token != request.token:  # the id could be free in a moment, and `from_uid` is not the caller's
                 raise id_is_taken(spec.id)
             return await self._submit(replace(command, from_uid=known.from_uid), caller)  # a repeated request
-        if spec.id in current.archived_jobs.uids and self._jobs.archive is not None:
-            for job, token in (await self._jobs.archive.with_id(spec.id)).items():
+        if spec.id in current.archived_jobs.uids and self._context.archive is not None:
+            for job, token in (await self._context.archive.with_id(spec.id)).items():
                 if token == request.token:
                     return await self._jobs.submitted_info(job)
             raise id_is_taken(spec.id)
         if (earlier := await self._jobs.check_id(command)) is not None:
             return earlier
-        state, old = await self._jobs.find(current, request.from_id)
+        state, old = await self._context.find(current, request.from_id)
         check_same_type(old.spec, spec)
         if not old.ended_at_ms:
             raise FailedPrecondition(
@@ -100,7 +101,7 @@ class FrameworkService:
 
     async def _check_not_continued(self, ended: Job) -> None:
         """Raise FailedPrecondition if an active job has checkpoints of the same origin as this one."""
-        state, origin = self._jobs.state, await self._origin(ended)
+        state, origin = self._context.state, await self._origin(ended)
         for job in [state.jobs[state.job_ids[uid]] for uid in state.framework]:
             if job.uid != ended.uid and await self._origin(job) == origin:
                 raise FailedPrecondition(f"job {job.id} already continues the work of {ended.id}; cancel it first")
@@ -108,9 +109,9 @@ class FrameworkService:
     async def _origin(self, job: Job) -> int:
         """Return the uid of the first job in the line of those that continued each other, as far as it is known."""
         while uid := job.from_uid:
-            state = self._jobs.state
+            state = self._context.state
             if uid not in state.job_ids:
-                state = await self._jobs.archived("", uid) or state
+                state = await self._context.archived("", uid) or state
             if (earlier := state.job_of(uid)) is None:
                 return uid
             job = earlier
@@ -118,7 +119,7 @@ class FrameworkService:
 
     async def _submit(self, command: SubmitJob, caller: Caller) -> JobInfo:
         """Submit a job, and wait until it has its own copy of the checkpoints: then the old job may be deleted."""
-        leader, archive = self._jobs.leader, self._jobs.archive
+        leader, archive = self._context.leader, self._context.archive
         assert archive is not None, "a leader has an archive"
         job = await self._proposer.propose(command)
         leader.wake()
@@ -131,9 +132,9 @@ class FrameworkService:
         return await self._jobs.submitted_info(job)
 
     async def update_job(self, request: api.UpdateJob, caller: Caller) -> JobChange:
-        leader, spec = self._jobs.leader, self._jobs.with_retry_policy(request.spec)
+        leader, spec = self._context.leader, with_retry_policy(request.spec, self._context.retry)
         await offload(lambda: check_job(spec))
-        state, job = await self._jobs.find(await self._jobs.read(), spec.id)
+        state, job = await self._context.find(await self._context.read(), spec.id)
         status = job_state(state, job)
         changed = await offload(lambda: changed_keys(job.spec, spec))
         if not changed:
@@ -144,7 +145,7 @@ class FrameworkService:
         )
         workers = set(state.group_names.get(job.uid, ()))
         await self._jobs.change(UpdateJob(job.uid, spec.groups[0], changed[:CHANGED_KEYS_MAX], caller.name), job.id)
-        for name in workers.difference(self._jobs.state.group_names.get(job.uid, ())):
+        for name in workers.difference(self._context.state.group_names.get(job.uid, ())):
             leader.members.forget(job.uid, name)
         return JobChange(job.id, status, changed, unchecked)
 
@@ -152,7 +153,7 @@ class FrameworkService:
         """Ask the job master whether it accepts a config; only executors have the code of job types. Return False if
         it does not answer. Raises InvalidArgument if it refuses."""
         question = pb.AskMemberRequest(job_uid=job.uid, to=MASTER, method=CHECK_UPDATE, body=config)
-        loop, state = asyncio.get_running_loop(), self._jobs.state
+        loop, state = asyncio.get_running_loop(), self._context.state
         deadline_s = loop.time() + CHECK_S
         while not (job.closed or job.paused) and (left_s := deadline_s - loop.time()) > 0:
             for row in [row for row in state.placements_of(job.uid) if row.group == MASTER_GROUP]:
@@ -170,12 +171,14 @@ class FrameworkService:
     # ---- job masters
 
     async def start_workers(self, request: api.StartWorkers, caller: Caller) -> None:
-        leader = self._jobs.leader
-        job = self._jobs.state.job_of(request.uid)
+        leader = self._context.leader
+        job = self._context.state.job_of(request.uid)
         if job is None or not job.spec.framework:
             raise NotFound(f"job with uid {request.uid} not found, or it has no job master")
-        if (job.uid, request.group.name) not in self._jobs.state.groups:  # otherwise the request adds nothing
-            check_share_without_caller(self._jobs.state, job.spec.project, leader.project_share, is_job=False)
+        if (job.uid, request.group.name) not in self._context.state.groups:  # otherwise the request adds nothing
+            check_share_without_caller(
+                self._context.state, job.spec.project, self._context.config.security.project_share, is_job=False
+            )
         if request.group.count != 1:  # the limit of groups then limits the workers, which the leader lists often
             raise InvalidArgument(f"count = {request.group.count}: must be 1; start each worker with its own name")
         group = replace(request.group, retry=request.group.retry.with_defaults(job.spec.groups[0].retry))
@@ -183,12 +186,12 @@ class FrameworkService:
         leader.wake()
 
     async def stop_workers(self, request: api.StopWorkers, caller: Caller) -> None:
-        leader = self._jobs.leader
+        leader = self._context.leader
         command = StopWorkers(
             request.uid, request.attempt, request.group, request.start, request.stop, request.forget
         )
         gone = await self._proposer.propose(_numbered(command, request))
-        leader.orders.revoke_tasks(request.uid, request.group)
+        leader.dispatcher.revoke_tasks(request.uid, request.group)
         if gone and request.forget:
             leader.members.forget(request.uid, request.group)
 
@@ -218,18 +221,18 @@ class FrameworkService:
 
     async def _checkpoints(self, holder: api.Holder) -> tuple[Archive, Holder]:
         """Return the archive and the holder as it is identified there. Raises NotFound."""
-        state = self._jobs.state
+        state = self._context.state
         if holder.attempt == 0 or not holder.uid or state.job_of(holder.uid) is None:
-            _, job = await self._jobs.find(await self._jobs.read(), holder.job_id, holder.uid)
+            _, job = await self._context.find(await self._context.read(), holder.job_id, holder.uid)
             uid = job.uid
-            if holder.attempt and job.ended_at_ms and self._jobs.archive is not None:
-                await self._jobs.archive.unarchive(job.id, uid)
+            if holder.attempt and job.ended_at_ms and self._context.archive is not None:
+                await self._context.archive.unarchive(job.id, uid)
         else:
-            _ = self._jobs.leader  # no barrier is needed, since the fence rejects stale requests
+            _ = self._context.leader  # no barrier is needed, since the fence rejects stale requests
             uid = holder.uid
-        if self._jobs.archive is None:
+        if self._context.archive is None:
             raise Unavailable("this master is no longer the leader; try again")
-        return self._jobs.archive, Holder(uid, holder.name, holder.attempt)
+        return self._context.archive, Holder(uid, holder.name, holder.attempt)
 
 
 def _numbered(

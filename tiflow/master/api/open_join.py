@@ -1,4 +1,4 @@
-"""Joining without a token in the first hour of a new cluster. See `master.service` for the conventions.
+"""Joining without a token in the first hour of a new cluster.
 
 The replicated state says whether executors may join, and which have joined. Masters join before that state exists,
 so the founder admits them from a file of its own; see `founding`.
@@ -15,18 +15,14 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.values import parse_address
-from tiflow.config.master import MasterConfig
 from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, Unavailable
 from tiflow.master.api.joining import calls_from
 from tiflow.master.auth import founding
 from tiflow.master.auth.founding import Founding
-from tiflow.master.auth.identity import MasterIdentity
-from tiflow.master.replica.proposer import Proposer
-from tiflow.raft.node import RaftNode
+from tiflow.master.context import Context
 from tiflow.raft.storage.identity import read_identity
 from tiflow.rpc import api
 from tiflow.sched.apply.access import HOUR_HAS_PASSED
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import CloseJoining, OpenJoining
 from tiflow.security.principal import Caller
 from tiflow.spec.overview import OpenJoinInfo
@@ -39,21 +35,13 @@ log = structlog.get_logger()
 class OpenJoinService:
     """`first_start` is the result of `founding.prepare`."""
 
-    def __init__(
-        self,
-        config: MasterConfig,
-        first_start: Founding | None,
-        identity: MasterIdentity,
-        raft: RaftNode,
-        machine: Machine,
-        proposer: Proposer,
-    ) -> None:
-        self._config = config
+    def __init__(self, context: Context, first_start: Founding | None) -> None:
+        self._config = context.config
         self._founding = first_start
-        self._identity = identity
-        self._raft = raft
-        self._machine = machine
-        self._proposer = proposer
+        self._identity = context.identity
+        self._raft = context.raft
+        self._machine = context.machine
+        self._proposer = context.proposer
         self._admitting = asyncio.Lock()
 
     def is_open(self) -> bool:

@@ -2,15 +2,16 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 from itertools import islice
-from typing import Any
 
 from tiflow.base import terminal
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.api.job_list import list_jobs
-from tiflow.master.api.jobs import Service
+from tiflow.master.api.jobs import JobService
+from tiflow.master.api.open_join import OpenJoinService
+from tiflow.master.api.storage import StorageService
 from tiflow.master.blobs.census import RISKS, Risk
+from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
 from tiflow.master.monitoring.activity import Activity
 from tiflow.master.monitoring.gauges import count_executors
@@ -22,7 +23,7 @@ from tiflow.sched.state.commit import State
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.model import DAY_MS
-from tiflow.spec.overview import OpenJoinInfo, Overview, Problem
+from tiflow.spec.overview import Overview, Problem
 from tiflow.spec.views import JobInfo, MetadataInfo
 
 STATES = (*RISKS, "gone", "unhealthy", "blocked", "failed", "failing", "waiting")
@@ -36,26 +37,29 @@ ARCHIVE_S_MAX = 0.5
 class OverviewService:
     def __init__(
         self,
-        jobs: Service,
-        failed: FailedJobs,
+        context: Context,
+        jobs: JobService,
         activity: Activity,
-        wall_ms: Callable[[], int],
-        metadata: Callable[[], dict[str, Any]],
-        open_join: Callable[[], OpenJoinInfo | None],
+        storage: StorageService,
+        open_join: OpenJoinService,
     ) -> None:
+        self._context = context
         self._jobs = jobs
-        self._failed = failed
+        self._failed = FailedJobs(context.machine)
         self._activity = activity
-        self._wall_ms = wall_ms
-        self._metadata = metadata
+        self._storage = storage
         self._open_join = open_join
 
     async def get_overview(self, request: api.GetOverview, caller: Caller) -> Overview:
-        state, leader, now_ms = await self._jobs.read(), self._jobs.reading_leader, self._wall_ms()
+        state, leader, now_ms = (
+            await self._context.read(),
+            self._context.reading_leader,
+            self._context.clocks.own.now_ms(),
+        )
         sessions = leader.sessions if leader else {}
         principal = caller.principal
         failed, warning = await self._failed_jobs(state, now_ms, principal)
-        risks = leader.blobs.census.overdue if leader and leader.blobs else ()
+        risks = leader.blobs.census.overdue if leader else ()
         problems = (
             *(_data_problem(one) for one in risks if principal.sees(one.project)),
             *failed,
@@ -74,21 +78,21 @@ class OverviewService:
             executors=executors,
             slots=slots,
             tasks_waiting=sum(one.waiting for name, one in state.usage.items() if principal.sees(name)),
-            metadata=MetadataInfo(**self._metadata()),
+            metadata=MetadataInfo(**self._storage.status()),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
             revision=state.revision,
             changed_at_ms=state.wall_ms or None,
             format=state.format,
             versions=Counter(state.executors[uid].version for uid in state.names.values()),
-            hold=leader.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
-            open_join=self._open_join(),
+            hold=leader.leases.hold.info(state, sessions, asyncio.get_running_loop().time()) if leader else None,
+            open_join=self._open_join.info(),
         )
 
     async def _failed_jobs(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         request, warning = api.ListJobs(JOBS_MAX, "Failed"), ""
         try:
             async with asyncio.timeout(ARCHIVE_S_MAX):
-                page = await list_jobs(state, self._jobs.archive, request, principal.projects)
+                page = await list_jobs(state, self._context.archive, request, principal.projects)
         except TimeoutError:
             page = await list_jobs(state, None, request, principal.projects)
             warning = "archived jobs are missing: the archive is slow"
@@ -155,7 +159,7 @@ async def _schedules(state: State, principal: Principal) -> list[Problem]:
 
 
 async def _executors(state: State, leader: Leader | None, now_ms: int) -> list[Problem]:
-    unhealthy, gone, log_ms = [], {}, leader.log_ms() if leader else 0
+    unhealthy, gone, log_ms = [], {}, leader.term.proposer.now_ms() if leader else 0
     async for one in in_slices(list(state.executors.values())):
         failures = state.failures.get(one.name)
         if leader and (reason := trouble_of(state, one, leader.sessions.get(one.uid), log_ms)):

@@ -1,14 +1,39 @@
-"""Views and changes of projects."""
+"""The handlers of the requests about projects."""
 
-from tiflow.master.blobs.replicator import Keeper
+from collections.abc import Sequence
+
+from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.context import Context
 from tiflow.rpc import api
-from tiflow.sched.state.commands import SetProject
+from tiflow.sched.state.commands import DeleteProject, SetProject
 from tiflow.sched.state.commit import State
+from tiflow.security.principal import Caller
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.views import ProjectInfo
 
 
-def project_info(state: State, name: str, blobs: Keeper | None) -> ProjectInfo:
+class ProjectService:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._proposer = context.proposer
+
+    async def set_project(self, request: api.SetProject, caller: Caller) -> ProjectInfo:
+        leader = self._context.leader
+        await self._proposer.propose(changed(await self._context.read(), request))
+        leader.wake()
+        return project_info(self._context.state, request.name, leader.blobs)
+
+    async def list_projects(self, request: api.ListProjects, caller: Caller) -> Sequence[ProjectInfo]:
+        state, leader = await self._context.read(), self._context.reading_leader
+        return [
+            one for one in list_projects(state, leader.blobs if leader else None) if caller.principal.sees(one.name)
+        ]
+
+    async def delete_project(self, request: api.DeleteProject, caller: Caller) -> None:
+        await self._proposer.propose(DeleteProject(request.name))
+
+
+def project_info(state: State, name: str, blobs: BlobReplicator | None) -> ProjectInfo:
     """Return the quotas of a project and its usage. `blobs` is None on a follower."""
     project, usage = state.project(name), state.usage_of(name)
     return ProjectInfo(
@@ -26,7 +51,7 @@ def project_info(state: State, name: str, blobs: Keeper | None) -> ProjectInfo:
     )
 
 
-def list_projects(state: State, blobs: Keeper | None) -> tuple[ProjectInfo, ...]:
+def list_projects(state: State, blobs: BlobReplicator | None) -> tuple[ProjectInfo, ...]:
     """Return projects by name: the default one, those that were set, and deleted ones that still have tasks."""
     return tuple(
         project_info(state, name, blobs) for name in sorted({DEFAULT_PROJECT: None, **state.projects, **state.usage})

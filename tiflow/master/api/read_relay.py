@@ -9,12 +9,11 @@ from collections.abc import AsyncIterator
 import grpc
 
 from tiflow.errors import Unavailable
-from tiflow.master.context import StateReader
+from tiflow.master.context import Context
 from tiflow.rpc import api, to_masters
 from tiflow.rpc.executor_calls import read_error
 from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import ADMIN, Caller
-from tiflow.security.tls import Credentials
 
 STREAMS_MAX = 256  #: for each method, so that readers who wait for output cannot block results
 OUTPUT_STREAMS_MAX = 2_048  #: a pool has up to 64, which are mostly idle
@@ -23,16 +22,16 @@ _OPTIONS = (*to_masters.OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.looka
 
 
 class ReadRelay:
-    def __init__(self, reader: StateReader, credentials: Credentials) -> None:
-        self._reader = reader
-        self.channels = Channels(credentials, _OPTIONS)
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.channels = Channels(context.identity.credentials, _OPTIONS)
         self._streams: Counter[str | tuple[str, str]] = Counter()  #: by method, and by method and caller
 
     async def read_executor(self, request: api.ReadExecutor, caller: Caller) -> AsyncIterator[bytes]:
         method = request.method
-        executor = self._reader.state.executors.get(request.uid)
+        executor = self._context.state.executors.get(request.uid)
         if executor is None or not executor.alive:  # a follower may not know it yet
-            executor = (await self._reader.read()).executors.get(request.uid)
+            executor = (await self._context.read()).executors.get(request.uid)
         if executor is None or not executor.alive:  # not NotFound, which would mean that the data is lost
             raise Unavailable(f"the executor with uid {request.uid[:80]} is gone; see `tiflow executor list`")
         own = method, caller.name

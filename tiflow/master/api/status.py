@@ -1,43 +1,33 @@
 """The service for `tiflow status`. Each master answers, with or without a leader."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import grpc
 from msgspec.structs import asdict
 
+from tiflow.master.api.masters import MasterService
 from tiflow.master.api.overview import OverviewService
-from tiflow.master.context import reads_stale
-from tiflow.master.server.requests import on_behalf
-from tiflow.raft.node import RaftNode
+from tiflow.master.auth.forwarding import on_behalf
+from tiflow.master.context import Context, reads_stale
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Channels
 from tiflow.security.principal import Caller
 from tiflow.spec.overview import ClusterOverview, Overview
-from tiflow.spec.views import MasterInfo
 
 LEADER_S_MAX = 1.0
 
 
 class StatusService:
-    def __init__(
-        self,
-        name: str,
-        raft: RaftNode,
-        channels: Channels,
-        overview: OverviewService,
-        ask_masters: Callable[[], Awaitable[list[MasterInfo]]],
-    ) -> None:
-        self._name = name
-        self._raft = raft
-        self._channels = channels
+    def __init__(self, context: Context, overview: OverviewService, masters: MasterService) -> None:
+        self._name = context.config.name
+        self._raft = context.raft
+        self._channels = context.channels
         self._overview = overview
-        self._ask_masters = ask_masters
+        self._masters = masters
 
     async def get_status(self, request: api.GetStatus, caller: Caller) -> ClusterOverview:
         # at the same time, because both wait for masters that hang
-        masters, of_leader = await asyncio.gather(self._ask_masters(), self._ask_leader(caller))
+        masters, of_leader = await asyncio.gather(self._masters.ask_masters(), self._ask_leader(caller))
         reads_stale.set(True)
         overview = of_leader or await self._overview.get_overview(api.GetOverview(), caller)
         is_stale = of_leader is None and not self._raft.is_leader

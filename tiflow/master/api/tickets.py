@@ -4,42 +4,38 @@ import asyncio
 
 from tiflow.framework.port import MASTER, name_of
 from tiflow.master.api.outputs import find_outputs, reruns
-from tiflow.master.auth.authentication import Authenticator
-from tiflow.master.context import StateReader
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.context import Context
+from tiflow.master.sessions.tickets import ticket_for
 from tiflow.master.views.tasks import list_tasks
 from tiflow.rpc import api
 from tiflow.rpc.executor_calls import address_of
 from tiflow.security.principal import Caller
-from tiflow.security.signed import Ticket, sign_ticket
-
-TICKET_MS = 600_000
 
 
 class TicketService:
-    def __init__(self, reader: StateReader, authenticator: Authenticator, proposer: Proposer) -> None:
-        self._proposer = proposer
-        self._reader = reader
-        self._authenticator = authenticator
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._proposer = context.proposer
+        self._authenticator = context.authenticator
 
     def key_of(self, executor: str) -> bytes:
         """See `Authenticator.key_of`."""
-        session = self._reader.leader.sessions.get(executor)
+        session = self._context.leader.sessions.get(executor)
         return session.key if session else b""
 
     async def get_ticket(self, request: api.GetTicket, caller: Caller) -> bytes:
         return self._sign(request.executor, request.uid, caller)
 
     async def find_outputs(self, request: api.FindOutputs, caller: Caller) -> api.FoundOutputs:
-        state = await self._reader.read()
+        state = await self._context.read()
         if commands := await reruns(state, request):
             await asyncio.gather(*map(self._proposer.propose, commands))
-            self._reader.leader.wake()
+            self._context.leader.wake()
         return await find_outputs(state, request, lambda executor: self._sign(executor, request.uid, caller))
 
     async def find_member(self, request: api.FindMember, caller: Caller) -> tuple[str, bytes]:
         holder = request.holder
-        state, job = await self._reader.find(await self._reader.read(), holder.job_id, holder.uid)
+        state, job = await self._context.find(await self._context.read(), holder.job_id, holder.uid)
         tasks = await list_tasks(state, job, api.ListTasks(job.id, request.group, request.index, 1), state.executors)
         address = address_of(request.group, tasks)
         group, _, index = holder.name.partition("/")
@@ -55,8 +51,12 @@ class TicketService:
         self, executor: str, job_uid: int, caller: Caller, member: tuple[str, int] | None = None, project: str = ""
     ) -> bytes:
         principal = self._authenticator.check(caller.principal)  # it may have been revoked in the meantime
-        until_ms = self._reader.leader.wall_ms() + TICKET_MS
-        until_ms = min(until_ms, principal.expires_at_ms or until_ms)
-        key = self.key_of(executor)
-        revision = self._reader.state.access.revoked_revision
-        return key and sign_ticket(key, Ticket(job_uid, until_ms, revision, member, project))
+        session = self._context.leader.sessions.get(executor)
+        return ticket_for(
+            self._context.replica,
+            session,
+            job_uid=job_uid,
+            member=member,
+            project=project,
+            expires_at_ms=principal.expires_at_ms,
+        )

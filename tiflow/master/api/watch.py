@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_turn
-from tiflow.master.context import StateReader
+from tiflow.master.context import Context
 from tiflow.master.views.jobs import (
     check_rows_kept,
     ended_info,
@@ -34,8 +34,8 @@ ROWS_PER_UPDATE = 500
 class Watch:
     """Answers one `WatchJob` request."""
 
-    def __init__(self, reader: StateReader, request: WatchJob) -> None:
-        self._reader = reader
+    def __init__(self, context: Context, request: WatchJob) -> None:
+        self._context = context
         self._request = request
         self._uid = request.uid
         self._row = request.from_row  #: next row to send
@@ -53,7 +53,7 @@ class Watch:
             NotFound: The job does not exist, or no longer has the uid of the request.
             NotLeader: Leadership was lost; continue on the new leader with the next row.
         """
-        watchers, loop = self._reader.leader.watchers, asyncio.get_running_loop()
+        watchers, loop = self._context.leader.watchers, asyncio.get_running_loop()
         with ExitStack() as stack:
             if self._request.uncommitted:
                 self._uncommitted = stack.enter_context(watchers.uncommitted(self._uid))
@@ -75,19 +75,19 @@ class Watch:
 
     async def _begin(self) -> None:
         """Wait until the state is no older than the request."""
-        reader = self._reader
+        reader = self._context
         start, job = reader.begin_read(), reader.state.job_of(self._uid)
         if (
             job is not None
             and not (job.spec.is_pool or job.spec.framework)
-            and reader.leader.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
+            and reader.self._context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
         ):
             await reader.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
         if not self._uncommitted:
             await reader.read(start)
 
     async def _find(self) -> tuple[State, Job]:
-        reader = self._reader
+        reader = self._context
         _ = reader.leader
         state, job = self._archived or await reader.find(reader.state, self._request.id, self._uid)
         self._archived = (state, job) if state is not reader.state else None
@@ -99,7 +99,7 @@ class Watch:
         if self._archived is not None and not found and state.format < WHOLE_ARCHIVE_FORMAT:
             check_rows_kept(job, self._row)
         self._row = found[-1][0] + 1 if found else max(self._row, job.result_rows)
-        rows = tuple([ended_info(self._reader.state, *one) for one in found])
+        rows = tuple([ended_info(self._context.state, *one) for one in found])
         uncommitted, self._uncommitted[:] = tuple(self._uncommitted), ()
         if not self._request.rows_only:
             info = job_info(state, job)
@@ -113,7 +113,7 @@ class Watch:
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until the next update is due."""
-        reader = self._reader
+        reader = self._context
         if self._request.rows_only:
             if self._uid in reader.state.of_job and not self._request.uncommitted:
                 await asyncio.sleep(ROWS_INTERVAL_S)
@@ -124,15 +124,15 @@ class Watch:
         await reader.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
 
     def _is_urgent(self) -> bool:
-        job = self._reader.state.job_of(self._uid)
+        job = self._context.state.job_of(self._uid)
         return job is None or bool(job.ended_at_ms or self._uncommitted)
 
     def _has_results(self) -> bool:
-        job = self._reader.state.job_of(self._uid)
+        job = self._context.state.job_of(self._uid)
         return job is None or bool(job.result_rows > self._row or job.ended_at_ms or self._uncommitted)
 
     def _has_changed(self) -> bool:
-        state = self._reader.state
+        state = self._context.state
         job = state.job_of(self._uid)
         if job is None or self._uncommitted:
             return True

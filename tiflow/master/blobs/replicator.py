@@ -3,33 +3,30 @@
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING
 
 import structlog
 
 from tiflow.base import terminal
 from tiflow.base.values import address_host, is_loopback
-from tiflow.config.master import DataConfig
 from tiflow.daemon.pacing import in_slices
+from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition, NoSpace, NotFound, TiflowError
 from tiflow.master.blobs.catalog import Catalog, Entry
 from tiflow.master.blobs.census import Census
 from tiflow.master.blobs.copies import Place, Places
+from tiflow.master.replica.replica import Replica
+from tiflow.master.sessions.session import Session
+from tiflow.master.sessions.tickets import ticket_for
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Channels
-from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 from tiflow.spec.blobs import BLOBS_PER_REQUEST, PART_BYTES, Key, Orders, ResultFile, Route
 from tiflow.spec.follow_ups import all_groups
 from tiflow.spec.model import GroupSpec
 from tiflow.store.holder import machine
-
-if TYPE_CHECKING:
-    from tiflow.master.leader.leader import Leader
 
 SWEEP_S = 1.0
 SWEEP_SHARE = 0.05  #: of the leader's time
@@ -46,23 +43,17 @@ REPAIRS_MAX = 4  #: requests to copy that are under way; more would take the net
 log = structlog.get_logger()
 
 
-class Keeper:
-    """`masters`: their addresses, the first of which is the leader's. `ticket(executor uid, project)` signs one."""
+class BlobReplicator:
+    """`sessions` are the leader's, by executor uid."""
 
-    def __init__(
-        self,
-        leader: "Leader",
-        state: Callable[[], State],
-        config: DataConfig,
-        masters: Sequence[str],
-        channels: Channels,
-        ticket: Callable[..., bytes],
-    ) -> None:
+    def __init__(self, replica: Replica, sessions: Mapping[str, Session]) -> None:
         self.catalog = Catalog()
         self.census = Census(self.catalog)
-        self.masters = masters
-        self._leader, self._state, self._config = leader, state, config
-        self._channels, self._ticket = channels, ticket
+        self.masters = replica.addresses  #: the leader's address comes first
+        self._replica = replica
+        self._sessions = sessions
+        self._config = config = replica.config.data
+        self._channels = replica.channels
         self._machine = machine()
         self._began_s = monotonic()
         #: until then, clients may have leases that this leader does not know
@@ -70,7 +61,7 @@ class Keeper:
         self._jobs: dict[int, Collection[Key]] = {}  #: the blobs of the jobs in the state, except pools, by uid
         self._deleted: set[int] = set()  #: jobs, since the last sweep
         self._copying: set[Key] = set()
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls = Scope("blob copies")
         #: by holder: until when it gets no copies of at least some size, and why
         self._failures: dict[str, tuple[float, int, TiflowError]] = {}
         self._changed = asyncio.Event()
@@ -78,7 +69,7 @@ class Keeper:
 
     async def run(self) -> None:
         """Runs until it is canceled."""
-        try:
+        async with self._calls:
             while True:
                 began_s = monotonic()
                 try:
@@ -86,9 +77,6 @@ class Keeper:
                 except Exception:  # scheduling must go on
                     log.exception("blobs_not_swept", throttle="blobs_not_swept")
                 await asyncio.sleep(max(SWEEP_S, min((monotonic() - began_s) / SWEEP_SHARE, 10 * SWEEP_S)))
-        finally:
-            for call in self._calls:
-                call.cancel()
 
     # ---- holders
 
@@ -103,10 +91,10 @@ class Keeper:
 
     @property
     def awaits_executors(self) -> bool:
-        return not self.knows_holders and len(self._leader.sessions) < min(2, len(self._state().names))
+        return not self.knows_holders and len(self._sessions) < min(2, len(self._replica.state.names))
 
     def places(self) -> Places:
-        state, stocks, sessions = self._state(), self.catalog.stocks, self._leader.sessions
+        state, stocks, sessions = self._replica.state, self.catalog.stocks, self._sessions
         since_s = monotonic() - self._interval_s - SILENT_S
         live = {
             id for id, stock in stocks.items() if stock.seen_s > since_s and (id in sessions or id in self.masters)
@@ -129,10 +117,10 @@ class Keeper:
     def route(self, holder: str, ticket: Callable[[str], bytes] = lambda uid: b"") -> Route:
         if holder in self.masters:
             return Route(holder, holder)
-        return Route(holder, self._state().executors[holder].address, ticket(holder))
+        return Route(holder, self._replica.state.executors[holder].address, ticket(holder))
 
     def name(self, holder: str) -> str:
-        executor = self._state().executors.get(holder)
+        executor = self._replica.state.executors.get(holder)
         return f"executor {executor.name}" if executor else f"master {holder}"
 
     def take_report(self, report: api.ReportBlobs) -> Orders:
@@ -220,9 +208,10 @@ class Keeper:
 
     def _begin_copy(self, request: api.CopyBlobs) -> None:
         self._copying.update(Key(request.project, blob) for blob in request.blobs)
-        call = asyncio.create_task(self._copy(self.route(request.holder), request))
-        self._calls.add(call)
-        call.add_done_callback(self._calls.discard)
+        self._calls.spawn(self._copy(self.route(request.holder), request))
+
+    def _ticket(self, executor: str, project: str) -> bytes:
+        return ticket_for(self._replica, self._sessions.get(executor), project=project)
 
     async def _copy(self, route: Route, request: api.CopyBlobs) -> None:
         size_bytes = sum(blob.size_bytes for blob in request.blobs)
@@ -273,7 +262,7 @@ class Keeper:
                 self.census.note_reports(are_leases_known=began_s > self._settled_s)
 
     async def _sweep(self, began_s: float) -> None:
-        catalog, now_ms = self.catalog, self._leader.wall_ms()
+        catalog, now_ms = self.catalog, self._replica.proposer.wall_ms()
         used, ended, scheduled = await self._find_used(now_ms)
         deleted, self._deleted = self._deleted, set()
         places, unsafe, spare = self.places(), [], []
@@ -293,7 +282,7 @@ class Keeper:
                 elif began_s > max(self._settled_s, entry.touched_s + LINGER_S) and key not in self._copying:
                     catalog.discard(key, entry)
         await self.census.count(unsafe, used | scheduled, places.live, len(spare), began_s)
-        await self.census.name_jobs(self._state(), self._jobs)
+        await self.census.name_jobs(self._replica.state, self._jobs)
         if began_s > self._settled_s:
             await self._limit_spare(spare)
         if unsafe and self.knows_holders and len(self._calls) < REPAIRS_MAX:
@@ -302,7 +291,7 @@ class Keeper:
 
     async def _find_used(self, now_ms: int) -> tuple[set[Key], set[Key], set[Key]]:
         """Return the blobs of unfinished jobs, of ended jobs and ended groups of pools, and of schedules."""
-        state, used, ended = self._state(), set[Key](), set[Key]()
+        state, used, ended = self._replica.state, set[Key](), set[Key]()
         jobs, schedules = list(state.jobs.values()), list(state.schedules.values())
         for uid in [uid for uid in self._jobs if uid not in state.job_ids]:
             self.catalog.archive(uid, self._jobs.pop(uid), now_ms + self._config.keep.ms)
@@ -328,7 +317,7 @@ class Keeper:
                 self.catalog.discard(key, self.catalog.entries[key])
 
     def quota_bytes(self, project: str) -> int:
-        return self._state().project(project).data_bytes_max or self._config.quota.bytes
+        return self._replica.state.project(project).data_bytes_max or self._config.quota.bytes
 
 
 def _keys(project: str, groups: Iterable[GroupSpec]) -> Iterator[Key]:

@@ -2,12 +2,13 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from itertools import takewhile
 
 from tiflow.base.terminal import singular
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.views.jobs import first_error
+from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.schedules import is_blocked
@@ -25,9 +26,9 @@ POLL_S = 0.1  #: polling adds nothing to the time of `apply`
 class EventLog:
     """Follows a state machine. All masters apply the same log, so a client can continue at any of them."""
 
-    def __init__(self, machine: Machine, leader: Callable[[], str]) -> None:
+    def __init__(self, machine: Machine, raft: RaftNode) -> None:
         self._machine = machine
-        self._leader = leader
+        self._raft = raft
         self._events: deque[ClusterEvent] = deque()
         self._known_after = machine.state.revision
         machine.before_commit.append(self._note)
@@ -41,7 +42,7 @@ class EventLog:
         after, told = request.after, None
         while True:
             # this master may be behind the one that the client has used before
-            revision, leader = max(after or 0, self._machine.state.revision), self._leader()
+            revision, leader = max(after or 0, self._machine.state.revision), self._raft.status().leader or ""
             has_gap = after is not None and after < self._known_after
             events = tuple(filter(is_wanted, self._since(after or 0)))
             if after is None:

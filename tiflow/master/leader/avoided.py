@@ -12,7 +12,7 @@ AVOIDED_S = 30.0
 REMEMBERED_S = 7_200.0  #: that an executor has refused; each of the others may need a long build to find that out
 
 
-class Refusals:
+class AvoidedExecutors:
     def __init__(self) -> None:
         self._until_s: dict[GroupKey, dict[str, float]] = {}  #: by group and executor uid
         self._refused: dict[GroupKey, tuple[float, set[str]]] = {}  #: when the last one has refused, and all of them

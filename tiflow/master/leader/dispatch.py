@@ -1,9 +1,9 @@
 """Messages that tell executors which tasks to run, which to stop, and which hold no slot."""
 
 import asyncio
-from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from hashlib import sha256
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import structlog
 from msgspec import msgpack
@@ -12,14 +12,15 @@ from msgspec.structs import replace
 from tiflow.base.parts import in_parts
 from tiflow.daemon.pacing import in_slices
 from tiflow.framework.port import DRAINED, PAUSED, UPDATED
-from tiflow.master.leader.job_faults import Faults
+from tiflow.master.auth.secret_store import SecretStore
+from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.task_times import is_small
+from tiflow.master.leader.term import Term
 from tiflow.master.leader.traces import Traces
 from tiflow.master.sessions.leases import SMALL_CLUSTER
 from tiflow.master.sessions.session import Session, revoked_tasks
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.apply.access import missing_secret, secret_sources
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.tasks import blocked_tasks
 from tiflow.sched.plan.duties import recalled
 from tiflow.sched.state.commit import State
@@ -40,30 +41,18 @@ _NOBODY = Caller(STRANGER)
 log = structlog.get_logger()
 
 
-class Orders:
-    """Sends messages about tasks during one term. `sessions` are the leader's, by executor uid; `spawn` runs a
-    coroutine until the term ends."""
+class Dispatcher:
+    """Sends messages about tasks to the executors during one term."""
 
-    def __init__(
-        self,
-        term: int,
-        machine: Machine,
-        sessions: Mapping[str, Session],
-        faults: Faults,
-        spawn: Callable[[Coroutine[Any, Any, None]], object],
-        traces: Traces | None = None,
-        reveal: Reveal = lambda job, names, caller: {},
-        keys: Container[str] | None = None,
-    ) -> None:
-        self.keys = keys  #: see `missing_secret`
-        self._reveal = reveal
-        self._sent_revocation = machine.state.access.revoked_revision
+    def __init__(self, term: Term, faults: JobFaults, secrets: SecretStore, traces: Traces | None) -> None:
+        self.keys = secrets.key_ids  #: see `missing_secret`
+        self._secrets = secrets
         self._traces = traces
         self._term = term
-        self._machine = machine
-        self._sessions = sessions
+        self._machine = machine = term.machine
+        self._sessions = term.sessions
         self._faults = faults
-        self._spawn = spawn
+        self._sent_revocation = machine.state.access.revoked_revision
         self._sent_revision = machine.state.revision  #: executors know all jobs that had ended by this revision
         self._executors_of: dict[int, set[str]] = {}  #: by uid of an unfinished job: executors that got its tasks
         self._dropped: dict[int, list[str]] = {}  #: groups of which executors do not know yet, by job uid
@@ -88,16 +77,16 @@ class Orders:
             try:
                 job, group = state.jobs[placement.job_id], state.groups[placement.uid, placement.group]
                 if missing_secret(state, job, group, self.keys):
-                    self._spawn(self._faults.release_tasks(placement))
+                    self._term.spawn(self._faults.release_tasks(placement))
                     continue
-                message = assignment(state, placement, self._reveal, session.caller)
+                message = assignment(state, placement, self._secrets.reveal, session.caller)
                 if self._traces:
                     message.traceparents.update(self._traces.assign(placement))
                 assignments.append(message)
             except Exception as error:  # noqa: BLE001  the error affects only this job
-                self._spawn(self._faults.fail_tasks(placement, error))
+                self._term.spawn(self._faults.fail_tasks(placement, error))
         for part in in_parts(assignments, pb.Assignment.ByteSize, ASSIGNMENTS_BYTES):
-            session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term, assignments=part)))
+            session.send(pb.LeaderMessage(assignments=pb.Assignments(term=self._term.number, assignments=part)))
 
     def access(self) -> pb.Access:
         return pb.Access(revoked_revision=self._machine.state.access.revoked_revision)
@@ -107,7 +96,7 @@ class Orders:
         revision = self._machine.state.access.revoked_revision
         if revision != self._sent_revocation:
             self._sent_revocation = revision
-            self._spawn(self._send_access())
+            self._term.spawn(self._send_access())
 
     async def _send_access(self) -> None:
         async for session in in_slices([one for one in self._sessions.values() if one.key]):
@@ -123,7 +112,7 @@ class Orders:
                 for executor in self._executors_of.pop(uid, ()):
                     ended.setdefault(executor, []).append(uid)
             if ended:
-                self._spawn(self._send_ended(ended))
+                self._term.spawn(self._send_ended(ended))
 
     async def _send_ended(self, ended: dict[str, list[int]]) -> None:
         async for executor in in_slices(list(ended)):
@@ -140,7 +129,7 @@ class Orders:
         """Tell executors soon to remove the data of some groups. An executor that misses the message keeps it until
         the job is deleted."""
         if not self._dropped:
-            self._spawn(self._send_dropped())
+            self._term.spawn(self._send_dropped())
         self._dropped.setdefault(uid, []).extend(groups)
 
     async def _send_dropped(self) -> None:
@@ -171,7 +160,9 @@ class Orders:
             by_executor.setdefault(placement.executor, []).append(placement.id)
         for executor, placements in by_executor.items():
             if session := self._sessions.get(executor):
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, placements=sorted(placements))))
+                session.send(
+                    pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, placements=sorted(placements)))
+                )
 
     def _interrupt_members(self) -> None:
         """Stop the members of paused jobs and outdated job masters, which do not end by themselves."""
@@ -183,7 +174,7 @@ class Orders:
                     continue
                 interrupted.add(placement.id)
                 if placement.id not in self._interrupted and (session := self._sessions.get(placement.executor)):
-                    revoke = pb.Revoke(term=self._term, placements=[placement.id], reason=reason)
+                    revoke = pb.Revoke(term=self._term.number, placements=[placement.id], reason=reason)
                     session.send(pb.LeaderMessage(revoke=revoke))
         self._interrupted = interrupted
 
@@ -194,7 +185,7 @@ class Orders:
             chosen = pb.TaskRange(start=max(start, placement.start), stop=min(stop, placement.stop))
             if chosen.start < chosen.stop and (session := self._sessions.get(placement.executor)):
                 tasks = [pb.RevokedTasks(placement=placement.id, ranges=[chosen])]
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks, reason=reason)))
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks, reason=reason)))
 
     def _recall(self, now_ms: int) -> None:
         """Tell drained executors to stop tasks that are placed elsewhere, with a grace period. The executors report
@@ -203,7 +194,7 @@ class Orders:
         for uid, ids in recalled_now.items():
             placements = [id for id in ids if id not in self._recalled]
             if placements and (session := self._sessions.get(uid)):
-                revoke = pb.Revoke(term=self._term, placements=placements, reason=DRAINED)
+                revoke = pb.Revoke(term=self._term.number, placements=placements, reason=DRAINED)
                 session.send(pb.LeaderMessage(revoke=revoke))
                 log.info("placements_recalled", executor_uid=uid, placements=len(placements))
         self._recalled = {id for ids in recalled_now.values() for id in ids}
@@ -214,7 +205,7 @@ class Orders:
             session = self._sessions.get(placement.executor)
             if placement.group == group and placement.revoked and session is not None:
                 tasks = [revoked_tasks(placement)]
-                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term, tasks=tasks)))
+                session.send(pb.LeaderMessage(revoke=pb.Revoke(term=self._term.number, tasks=tasks)))
 
     def send_blocked(self, session: Session) -> None:
         """Send an executor the list of its blocked tasks, so that it runs as many additional ones."""
@@ -224,7 +215,7 @@ class Orders:
             if row.blocked
             for index in blocked_tasks(row)
         ]
-        session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term, tasks=tasks)))
+        session.send(pb.LeaderMessage(blocked=pb.Blocked(term=self._term.number, tasks=tasks)))
 
 
 def interruption(job: Job, placement: Placement) -> str:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class Faults:
+class JobFaults:
     def __init__(self, proposer: Proposer) -> None:
         self._proposer = proposer
 

@@ -1,20 +1,19 @@
 """Task placement on the leader: commits the plans of `sched.plan` and sends the tasks to the executors."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from math import ceil
 from time import monotonic
-from typing import Any
 
 from msgspec.structs import replace
 
 from tiflow.daemon.metrics import Histogram
 from tiflow.errors import TiflowError
-from tiflow.master.leader.avoided import Refusals
-from tiflow.master.leader.dispatch import Orders
-from tiflow.master.leader.job_faults import Faults
+from tiflow.master.leader.avoided import AvoidedExecutors
+from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.leader.job_faults import JobFaults
 from tiflow.master.leader.sampling import (
     SAMPLE_MAX,
     Sampler,
@@ -24,13 +23,11 @@ from tiflow.master.leader.sampling import (
     waiting_groups,
 )
 from tiflow.master.leader.task_times import TaskTimes
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.leader.term import Term
 from tiflow.master.sessions.leases import SMALL_CLUSTER
-from tiflow.master.sessions.session import Session
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.tasks import reusable_slots
 from tiflow.sched.plan.explain import explain
-from tiflow.sched.plan.locality import Holders, no_holders
+from tiflow.sched.plan.locality import Holders
 from tiflow.sched.plan.plan_budget import Looks
 from tiflow.sched.plan.planner import first_places, plan
 from tiflow.sched.state.commands import PlaceTasks, TaskEvents
@@ -45,32 +42,25 @@ PAUSE_FACTOR, PAUSE_S_MAX = 9, 0.25
 PLAN_SECONDS = Histogram()  #: of all terms of this process
 
 
-class Placing:
-    """Places tasks during one term. For `sessions` and `spawn` see `Orders`; `is_paused` returns whether placement is
-    paused."""
+class Placer:
+    """Places tasks during one term. `holders` tells which executors have a blob, and `is_paused` whether placement
+    must wait."""
 
     def __init__(
-        self,
-        machine: Machine,
-        proposer: Proposer,
-        sessions: Mapping[str, Session],
-        orders: Orders,
-        faults: Faults,
-        is_paused: Callable[[], bool],
-        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        self, term: Term, dispatcher: Dispatcher, faults: JobFaults, holders: Holders, is_paused: Callable[[], bool]
     ) -> None:
         self.times = TaskTimes()
-        self.refusals = Refusals()
-        self.holders: Holders = no_holders  #: set by the master
-        self._machine = machine
-        self._proposer = proposer
-        self._sessions = sessions
-        self._orders = orders
+        self.refusals = AvoidedExecutors()
+        self.holders = holders
+        self._term = term
+        self._machine = term.machine
+        self._proposer = term.proposer
+        self._sessions = term.sessions
+        self._dispatcher = dispatcher
         self._faults = faults
         self._is_paused = is_paused
-        self._spawn = spawn
         self._looks = Looks()
-        self._sampler = Sampler(sessions)
+        self._sampler = Sampler(term.sessions)
         self._paused_until_s = 0.0  #: see PAUSE_FACTOR
         self._lock = asyncio.Lock()  #: held from planning until dispatch, since each plan builds on the previous one
 
@@ -100,13 +90,13 @@ class Placing:
     def explain(self, uid: int) -> Iterator[Explanation]:
         """Explain why the waiting tasks of a job are not placed, by the rules of the next plan."""
         return explain(
-            self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog, self._orders.keys
+            self._machine.state, uid, self._proposer.now_ms(), self.targets(), self._backlog, self._dispatcher.keys
         )
 
     def _plan(self, now_ms: int) -> PlaceTasks:
         state = self._machine.state
         tasks = tasks_for_sample(state) if self._is_large else 0
-        keys, holders, avoided = self._orders.keys, self.holders, self.refusals.avoided(monotonic())
+        keys, holders, avoided = self._dispatcher.keys, self.holders, self.refusals.avoided(monotonic())
         if tasks and (
             sample := self._sampler.targets(state, tasks, now_ms, near_data(holders, waiting_groups(state)))
         ):
@@ -137,7 +127,7 @@ class Placing:
             await asyncio.sleep(pause_s)
             now_ms = self._proposer.now_ms()
         async with self._lock:
-            self._orders.revoke(now_ms)
+            self._dispatcher.revoke(now_ms)
             if not self._machine.state.waiting or self._is_paused():
                 return False
             return await self._propose(await self._plan_or_fail_jobs(now_ms)) or self._looks.cut
@@ -145,7 +135,7 @@ class Placing:
     async def revoke(self) -> None:
         """Tell executors which tasks to stop, without placing others."""
         async with self._lock:
-            self._orders.revoke(self._proposer.now_ms())
+            self._dispatcher.revoke(self._proposer.now_ms())
 
     async def _plan_or_fail_jobs(self, now_ms: int) -> PlaceTasks:
         """Return a plan. If planning raises an exception, fail the jobs that cause it and return an empty plan."""
@@ -183,7 +173,7 @@ class Placing:
                 lambda place: place.uid,
             )
             placed = tuple(chain.from_iterable(replies))
-            self._orders.dispatch(placed)
+            self._dispatcher.dispatch(placed)
             any_placed |= bool(placed)
         return any_placed
 
@@ -230,7 +220,7 @@ class Placing:
                 lambda uid, group: 0,
                 self._looks,
                 ending,
-                self._orders.keys,
+                self._dispatcher.keys,
                 self.holders,
                 self.refusals.avoided(monotonic()),
             )
@@ -243,7 +233,7 @@ class Placing:
         """Place tasks in the same log entry as the command that makes it possible, which saves one commit. Call this
         immediately before proposing that command. Placement runs as a separate task: the caller may be canceled, but
         tasks that were placed must be dispatched."""
-        self._spawn(self._try_to_place(make))
+        self._term.spawn(self._try_to_place(make))
 
     async def _try_to_place(self, make: Callable[[], PlaceTasks]) -> None:
         if self._lock.locked() or self._is_paused():

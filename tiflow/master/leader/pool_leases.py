@@ -11,7 +11,7 @@ from tiflow.sched.state.commit import State
 from tiflow.sched.state.model import Job
 
 
-class Clients:
+class PoolLeases:
     """The leases of all clients. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -5,8 +5,8 @@ import asyncio
 import structlog
 
 from tiflow.framework.port import MOVED
-from tiflow.master.leader.dispatch import Orders
-from tiflow.master.leader.placement import Placing
+from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.leader.placement import Placer
 from tiflow.master.replica.proposer import Proposer
 from tiflow.sched.apply.machine import Machine
 from tiflow.sched.plan.rebalance import members_per_executor, search_worker_to_move
@@ -24,11 +24,11 @@ log = structlog.get_logger()
 class Rebalancing:
     """Moves workers during one term."""
 
-    def __init__(self, machine: Machine, proposer: Proposer, placing: Placing, orders: Orders) -> None:
+    def __init__(self, machine: Machine, proposer: Proposer, placer: Placer, dispatcher: Dispatcher) -> None:
         self._machine = machine
         self._proposer = proposer
-        self._placing = placing
-        self._orders = orders
+        self._placer = placer
+        self._dispatcher = dispatcher
         self._drained_at_ms: dict[str, Millis] = {}  #: by name: when the executor was last seen drained
 
     def note_undrain(self, name: str) -> None:
@@ -51,7 +51,7 @@ class Rebalancing:
         state = self._machine.state
         if not state.framework or not (arrivals := self._arrivals()):
             return None
-        members, targets = members_per_executor(state), self._placing.targets()
+        members, targets = members_per_executor(state), self._placer.targets()
         for uid in list(state.framework):
             job = state.job_of(uid)
             for found in search_worker_to_move(state, job, targets, arrivals, members) if job else ():
@@ -72,7 +72,7 @@ class Rebalancing:
 
     async def _move(self, placement: Placement) -> None:
         log.info("worker_moved", job=placement.job_id, worker=placement.group)
-        self._orders.restart([placement], placement.start, placement.stop, MOVED)
+        self._dispatcher.restart([placement], placement.start, placement.stop, MOVED)
         for _ in range(STOP_ROUNDS_MAX):
             if placement.id not in self._machine.state.placements:
                 return

@@ -1,20 +1,19 @@
 """Fires the schedules that are due. `schedules` decides which these are."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
-from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected, TiflowError, Unavailable
 from tiflow.master.leader.items import ItemReader
-from tiflow.master.replica.proposer import Proposer, is_expensive
+from tiflow.master.leader.term import Term
+from tiflow.master.replica.proposer import is_expensive
 from tiflow.master.views.schedules import due_fires, next_fire_in_ms, rewind
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import FireSchedule
+from tiflow.spec.failures import describe
 from tiflow.spec.model import ERROR_CHARS_MAX, JobSpec, Millis
 
 STEP_MS = 1_000  #: a wall clock that loses more than this against log time was set back
@@ -25,48 +24,37 @@ READ_ITEMS_PAUSE_S = 1.0
 log = structlog.get_logger()
 
 
-class Firing:
-    """Fires schedules during one term, while `trusts_clock()` is true. `spawn` and `wake` are the leader's."""
+class ScheduleRunner:
+    """Fires schedules during one term, as long as the leader trusts its clock."""
 
-    def __init__(
-        self,
-        machine: Machine,
-        proposer: Proposer,
-        items: ItemReader,
-        trusts_clock: Callable[[], bool],
-        spawn: Callable[[Coroutine[Any, Any, None]], object],
-        wake: Callable[[], None],
-        project_share: float,
-    ) -> None:
-        self._machine = machine
-        self._proposer = proposer
+    def __init__(self, term: Term, items: ItemReader) -> None:
+        self._term = term
+        self._machine = term.machine
+        self._proposer = term.proposer
         self._items = items
-        self._trusts_clock = trusts_clock
-        self._spawn = spawn
-        self._wake = wake
-        self._project_share = project_share
+        self._project_share = term.config.security.project_share
         self._reading: set[str] = set()  #: names of due schedules whose items are being read
         self._lead_ms = float("inf")  #: wall clock minus log time; that of an earlier leader may have been anything
 
     def next_in_ms(self) -> Millis | None:
         """Return the time until `fire_due` should be called again; None: there is no schedule."""
         wait_ms = next_fire_in_ms(self._machine.state, self._proposer.wall_ms(), self._reading)
-        return UNTRUSTED_WAIT_MS if wait_ms == 0 and not self._trusts_clock() else wait_ms
+        return UNTRUSTED_WAIT_MS if wait_ms == 0 and not self._term.clocks.is_trusted() else wait_ms
 
     async def fire_due(self) -> None:
         """Fire due schedules in one log entry, except those whose items must be read, or checked in a thread."""
-        if not self._machine.state.schedules or not self._trusts_clock():
+        if not self._machine.state.schedules or not self._term.clocks.is_trusted():
             return
         lead_ms = self._proposer.wall_ms() - self._proposer.now_ms()
         if lead_ms < self._lead_ms - STEP_MS:
-            self._spawn(self._rewind_all())
+            self._term.spawn(self._rewind_all())
         self._lead_ms = lead_ms
         state, ready = self._machine.state, []
         for command in due_fires(state, self._proposer.wall_ms(), self._reading):
             spec = state.schedules[command.name].spec
             if command.job_id and (any(group.items_from for group in spec.groups) or is_expensive(spec)):
                 self._reading.add(command.name)
-                self._spawn(self._read_and_fire(command, spec))
+                self._term.spawn(self._read_and_fire(command, spec))
             else:
                 ready.append(self._fire(command))
         await asyncio.gather(*ready)
@@ -93,7 +81,7 @@ class Firing:
             log.info("schedule_delayed", schedule=command.name, reason=str(error))
         finally:
             self._reading.discard(command.name)
-            self._wake()
+            self._term.wake()
 
     async def _try_to_fire(self, command: FireSchedule, spec: JobSpec, give_up_s: float) -> bool:
         """Fire a schedule with its items, or with the reason why it has none. Return False to try again."""
@@ -104,6 +92,9 @@ class Firing:
                 if isinstance(error, Unavailable) and asyncio.get_running_loop().time() < give_up_s:
                     return False
                 command = replace(command, failure=str(error)[:ERROR_CHARS_MAX])
+            except Exception as bug:  # the file of one user must not stop each leader in turn
+                log.exception("schedule_items_failed", schedule=command.name)
+                command = replace(command, failure=describe(bug)[:ERROR_CHARS_MAX])
             await self._fire(command)
         return True
 
@@ -114,7 +105,7 @@ class Firing:
                 command = rewind(schedule, self._proposer.wall_ms())
                 if command is not None and await self._proposer.propose_internal(command):
                     log.warning("schedule_rewound", schedule=schedule.name, reason="a clock was ahead")
-                    self._wake()
+                    self._term.wake()
                 await asyncio.sleep(0)
         except TiflowError:
             self._lead_ms = float("inf")  # try again

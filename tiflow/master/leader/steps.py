@@ -2,20 +2,19 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Iterable
 from heapq import nsmallest
-from typing import Any
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.parts import in_parts
 from tiflow.errors import AlreadyExists, InvalidArgument, NoSpace, Rejected, ResourceExhausted, TiflowError
+from tiflow.master.leader.term import Term
 from tiflow.master.leader.watchers import Watchers
-from tiflow.master.replica.proposer import Proposer
+from tiflow.master.replica.retry_policy import with_retry_policy
 from tiflow.master.sessions.session import Session
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.apply.steps import has_ended
 from tiflow.sched.query.project_share import check_share_without_caller
 from tiflow.sched.state.commands import RecordSteps, SuspendJob
@@ -24,7 +23,7 @@ from tiflow.sched.state.step_table import JobSteps, size_of
 from tiflow.spec.counting import VALUES_MAX, has_more_values
 from tiflow.spec.cron import schedule_of
 from tiflow.spec.decoders import decoder
-from tiflow.spec.model import MASTER_GROUP, JobSpec, RetryPolicy
+from tiflow.spec.model import MASTER_GROUP, JobSpec
 from tiflow.spec.steps import NAME_CHARS_MAX, Step, StepPage, StepReply, StepRequest
 
 PAGE_BYTES, PAGE_STEPS = 1 << 20, 2_000
@@ -36,21 +35,15 @@ _encode = msgpack.Encoder().encode
 
 
 class StepRequests:
-    """Serves one term. `with_retry_policy` completes the spec of a child; `retry` completes those of steps."""
+    """Serves the requests of durable jobs during one term."""
 
-    def __init__(
-        self,
-        machine: Machine,
-        proposer: Proposer,
-        watchers: Watchers,
-        project_share: float,
-        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
-        wake: Callable[[], None],
-    ) -> None:
-        self.retry = RetryPolicy()  #: set by the master, like the next one
-        self.with_retry_policy: Callable[[JobSpec], JobSpec] = lambda spec: spec
-        self._machine, self._proposer, self._watchers = machine, proposer, watchers
-        self._project_share, self._spawn, self._wake = project_share, spawn, wake
+    def __init__(self, term: Term, watchers: Watchers) -> None:
+        self._term = term
+        self._machine = term.machine
+        self._proposer = term.proposer
+        self._watchers = watchers
+        self._project_share = term.config.security.project_share
+        self._retry = term.config.job_backoff.policy()
         self._active: set[tuple[Session, int, int]] = set()  #: tasks that wait for a reply; each has one request
 
     def take(self, session: Session, calls: Iterable[pb.StepCall]) -> None:
@@ -60,7 +53,7 @@ class StepRequests:
                 _send(session, call, _EXIT)
             elif (key := (session, call.placement, call.index)) not in self._active:
                 self._active.add(key)
-                self._spawn(self._serve(session, placement, call))
+                self._term.spawn_for(session, self._serve(session, placement, call))
 
     async def _serve(self, session: Session, placement: Placement, call: pb.StepCall) -> None:
         try:
@@ -88,7 +81,7 @@ class StepRequests:
             await self._proposer.propose_internal(self._command(placement, call.index, request))
             state = self._machine.state
             if state.waiting or state.closing or (request.begin and request.begin[0].wait_ms):
-                self._wake()
+                self._term.wake()
         if placement.group != MASTER_GROUP:
             return StepReply() if request.outcome else self._inputs(placement, call.index, request.after)
         if request.awaits and not await self._linger(placement, request):
@@ -113,7 +106,7 @@ class StepRequests:
             index,
             request.begin,
             request.outcome,
-            group and replace(group, retry=group.retry.with_defaults(self.retry)),
+            group and replace(group, retry=group.retry.with_defaults(self._retry)),
             request.has_failed,
             child and self._completed(child, state.jobs[placement.job_id].spec),
             run_ms=request.run_ms,
@@ -122,7 +115,7 @@ class StepRequests:
     def _completed(self, child: JobSpec, parent: JobSpec) -> JobSpec:
         """A child has the code of its parent."""
         version = {key: value for key, value in parent.labels.items() if key == "version"}
-        return self.with_retry_policy(replace(child, labels=version | child.labels))
+        return with_retry_policy(replace(child, labels=version | child.labels), self._retry)
 
     async def _linger(self, placement: Placement, request: StepRequest) -> bool:
         """Wait for the end of a step for a while, and then suspend the job. Return whether it goes on."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from tiflow.daemon.metrics import Page
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.blobs.replicator import Keeper
+from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.sessions.session import Session
 from tiflow.master.views.jobs import executor_state
 from tiflow.raft.node import RaftNode
@@ -108,7 +108,7 @@ async def write_executor_groups(
         page.gauge(f"tiflow_executor_group_{field}", text, values, "group")
 
 
-def write_data(page: Page, state: State, blobs: Keeper) -> None:
+def write_data(page: Page, state: State, blobs: BlobReplicator) -> None:
     census, stocks = blobs.census, blobs.catalog.stocks
     if not census.knows_copies:
         return

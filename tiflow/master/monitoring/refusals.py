@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.leader.placement import Placing
+from tiflow.master.leader.placement import Placer
 from tiflow.sched.state.commit import State
 from tiflow.spec.views import Explanation
 
@@ -17,12 +17,12 @@ FILTERS: Final = (
 )
 
 
-async def sample_refusal(state: State, placing: Placing) -> str | None:
+async def sample_refusal(state: State, placer: Placer) -> str | None:
     """Return why the tasks of a random queued job wait: one of FILTERS. None: no job is queued."""
     if not state.waiting:
         return None
     uid = next(islice(state.waiting, random.randrange(len(state.waiting)), None))
-    async for explanation in in_slices(islice(placing.explain(uid), GROUPS_MAX)):
+    async for explanation in in_slices(islice(placer.explain(uid), GROUPS_MAX)):
         if uid not in state.waiting:
             break
         if explanation.group in state.waiting[uid]:

@@ -8,20 +8,18 @@ scheduling pauses, and `tiflow raft status` shows the first revision that differ
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import grpc
 import structlog
 from msgspec import Struct
 
 from tiflow.errors import TiflowError
+from tiflow.master.replica.other_masters import OtherMasters
+from tiflow.master.replica.replica import Replica
 from tiflow.raft import backup
-from tiflow.raft.api import Member
-from tiflow.raft.node import RaftNode
 from tiflow.rpc import api
-from tiflow.rpc.to_peers import Channels
-from tiflow.sched.apply.machine import Machine, UnreadableEntry
-from tiflow.spec.views import MasterInfo
+from tiflow.sched.apply.machine import UnreadableEntry
 
 CHECK_INTERVAL_S = 1.0  #: how often to check for a new mark, in seconds
 RECHECK_INTERVAL_S = 5.0  #: how often to compare while states differ, in seconds
@@ -72,22 +70,14 @@ def compare(own: str, marks: Mapping[str, Marks], members: int) -> Difference | 
 class Comparison:
     """Compares the state of this master with the others while `run` is active."""
 
-    def __init__(
-        self,
-        raft: RaftNode,
-        machine: Machine,
-        others: Sequence[Member],
-        ask: Callable[[Member], Awaitable[MasterInfo]],
-        channels: Channels,
-        on_replaced: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._on_replaced = on_replaced
+    def __init__(self, replica: Replica, others: OtherMasters, on_replaced: Callable[[], None]) -> None:
         self.difference: Difference | None = None
-        self._raft = raft
-        self._machine = machine
+        self._on_replaced = on_replaced
+        self._raft = replica.raft
+        self._machine = replica.machine
+        self._channels = replica.channels
+        self._members = replica.other_members
         self._others = others
-        self._ask = ask
-        self._channels = channels
 
     @property
     def undecided(self) -> bool:
@@ -99,14 +89,14 @@ class Comparison:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S if self.difference is None else RECHECK_INTERVAL_S)
             marks = self._machine.state.marks
-            if self._others and marks and (marks[-1].revision != compared or self.difference is not None):
+            if self._members and marks and (marks[-1].revision != compared or self.difference is not None):
                 compared = await self._compare(marks[-1].revision) or compared
 
     async def _compare(self, newest: int) -> int:
         """Compare the states. Return `newest` if a majority of the masters has reported a digest for it, else 0."""
         name = self._raft.status().name
-        answers = await asyncio.gather(*(self._ask(member) for member in self._others))
-        marks = {member.name: dict(answer.marks) for member, answer in zip(self._others, answers, strict=True)}
+        answers = await self._others.statuses()
+        marks = {member.name: dict(answer.marks) for member, answer in zip(self._members, answers, strict=True)}
         marks[name] = {mark.revision: mark.digest for mark in self._machine.state.marks}
         complete = 2 * sum(newest in known for known in marks.values()) > len(marks)
         previous, self.difference = self.difference, compare(name, marks, len(marks))

@@ -1,6 +1,5 @@
 """The gRPC server of a master: client requests and executor sessions on one port."""
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -10,13 +9,14 @@ import grpc
 
 from tiflow import __version__
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
+from tiflow.daemon.tasks import Scope
 from tiflow.daemon.turns import Turns
 from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
-from tiflow.master.api.jobs import Service
 from tiflow.master.auth.gate import GrpcGate
-from tiflow.master.leader.leader import LeaseNotEnded
-from tiflow.master.server.requests import Api
+from tiflow.master.context import Context
+from tiflow.master.leader.registration import LeaseNotEnded
+from tiflow.master.server.requests import RequestRouter
 from tiflow.master.server.session_relay import Relay
 from tiflow.rpc import status, to_masters
 from tiflow.rpc import tiflow_pb2 as pb
@@ -47,7 +47,7 @@ class ServerCounts:
 class ClientServer(grpc.GenericRpcHandler):  # type: ignore[misc]
     """Serves the methods of `rpc.api`."""
 
-    def __init__(self, api: Api, gate: GrpcGate, counts: ServerCounts) -> None:
+    def __init__(self, api: RequestRouter, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
         self._api = api
         self._gate = gate
@@ -113,9 +113,9 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
     """Serves the sessions of executors. Only the leader has sessions; followers redirect executors to it, or relay
     for those that cannot reach it."""
 
-    def __init__(self, service: Service, relay: Relay, gate: GrpcGate, counts: ServerCounts) -> None:
+    def __init__(self, master: Context, relay: Relay, gate: GrpcGate, counts: ServerCounts) -> None:
         self._counts = counts
-        self._service = service
+        self._master = master
         self._relay = relay
         self._turns = Turns(OPENED_AT_ONCE)
         self._gate = gate
@@ -128,10 +128,10 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         await self._turns.wait()  # all executors come at once after an election
         caller = await self._gate.caller("Sessions/Session", context)
         try:
-            leader = self._service.leader
+            leader = self._master.leader
             self._gate.check_executor(context)
-            check_hello(self._service.state, caller.principal, first.hello)
-            session = await leader.open_session(first.hello, caller)
+            check_hello(self._master.state, caller.principal, first.hello)
+            session = await leader.registration.open_session(first.hello, caller)
             if not first.hello.incarnation:
                 self._gate.audit.record(caller.principal, caller.peer, "Sessions/Session", "OK", first.hello.name)
         except (Rejected, LeaseNotEnded) as error:
@@ -147,12 +147,13 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
             return
         if not (session.closed or session.final_report):
             self._counts.sessions += 1
-        reader = asyncio.create_task(leader.read_session(session, messages))
-        reader.add_done_callback(lambda _: session.close())
-        try:
-            async for message in session.messages():
-                await context.write(message)
-        finally:
-            leader.close_session(session)
-            reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
+        async with Scope("session") as tasks:
+            reading = tasks.spawn(
+                leader.session_reader.read(session, messages), expected=(TiflowError, grpc.aio.BaseError)
+            )
+            reading.add_done_callback(lambda _: session.close())
+            try:
+                async for message in session.messages():
+                    await context.write(message)
+            finally:
+                leader.registration.close_session(session)

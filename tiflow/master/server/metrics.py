@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from heapq import nlargest
 from itertools import chain, starmap
 from typing import Any, Final
@@ -11,26 +11,23 @@ import structlog
 from starlette.routing import Route
 
 from tiflow import __version__
+from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import Page, ProcessMetrics, header, label_pair
 from tiflow.daemon.pacing import in_slices
 from tiflow.errors import NotLeader
-from tiflow.master.api.jobs import Service
 from tiflow.master.api.masters import CLOCKS_SHOWN_MAX
+from tiflow.master.api.storage import StorageService
+from tiflow.master.context import Context
 from tiflow.master.events.feed import Feed
 from tiflow.master.leader.leader import Leader
 from tiflow.master.leader.placement import PLAN_SECONDS
 from tiflow.master.monitoring import gauges, refusals
 from tiflow.master.monitoring.work import WorkMetrics
-from tiflow.master.replica.clocks import Clocks
 from tiflow.master.server.grpc_server import ServerCounts
-from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.apply.machine import Machine
 from tiflow.sched.state.commands import FORMAT
 from tiflow.security import expiry
-from tiflow.security.tls import Tls
-from tiflow.spec.model import ExecutorGroup
 from tiflow.web.monitoring import HttpMetrics, health_routes, metrics_route
 
 READY_LAG_MAX: Final = 1_000  #: maximum number of committed entries that a ready master has not applied yet
@@ -39,30 +36,15 @@ log = structlog.get_logger()
 
 
 class Monitoring:
-    """`metadata` returns the fields of `MetadataInfo`, `differs` whether the states of the masters differ."""
-
-    def __init__(
-        self,
-        raft: RaftNode,
-        machine: Machine,
-        service: Service,
-        feed: Feed,
-        *,
-        metadata: Callable[[], dict[str, Any]],
-        differs: Callable[[], bool],
-        clocks: Clocks,
-        executor_groups: Sequence[ExecutorGroup],
-        tls: Tls | None = None,
-    ) -> None:
-        self._tls = tls
-        self._raft = raft
-        self._machine = machine
-        self._service = service
+    def __init__(self, context: Context, feed: Feed, storage: StorageService) -> None:
+        self._context = context
+        self._tls = context.identity.tls
+        self._raft = raft = context.raft
+        self._machine = machine = context.machine
+        self._clocks = context.clocks
         self._feed = feed
-        self._metadata = metadata
-        self._differs = differs
-        self._clocks = clocks
-        self._executor_groups = executor_groups
+        self._storage = storage
+        self._executor_groups = parse_executor_groups(context.config.executor_groups)
         self.http = HttpMetrics()
         self.grpc = ServerCounts()
         self._process = ProcessMetrics()
@@ -80,7 +62,7 @@ class Monitoring:
         return [
             *health_routes(self.readiness),
             metrics_route("/metrics", self.scrape),
-            metrics_route("/metrics/jobs", lambda: member_metrics(self._service.samples())),
+            metrics_route("/metrics/jobs", lambda: member_metrics(self._context.member_samples())),
         ]
 
     async def run(self) -> None:
@@ -93,16 +75,22 @@ class Monitoring:
             if (leader := self._leader()) is None:
                 continue
             try:
-                if name := await refusals.sample_refusal(self._machine.state, leader.placing):
+                if name := await refusals.sample_refusal(self._machine.state, leader.placer):
                     self._refusals[name] += 1
             except Exception:  # a job that cannot be explained must not stop the master
                 log.exception("metrics_failed", throttle="metrics")
 
     def _leader(self) -> Leader | None:
         try:
-            return self._service.leader
+            return self._context.leader
         except NotLeader:
             return None
+
+    def _metadata(self) -> dict[str, Any]:
+        """Return the fields of `MetadataInfo`. A master that does not lead knows only its `state`."""
+        if self._context.restoring:
+            return {"state": "restoring"}
+        return self._storage.status() or {"state": "not leading"}
 
     def readiness(self) -> dict[str, Any]:
         """A master is ready if it knows a leader and has caught up. Strangers can read this, so it names nothing."""
@@ -121,7 +109,11 @@ class Monitoring:
         page.gauge("tiflow_build_info", "The release and its newest log format", release, "version", "format")
         page.gauge("tiflow_revision", "Commands applied", state.revision)
         page.gauge("tiflow_format", "Format of the log; rises when an upgrade is finalized", state.format)
-        page.gauge("tiflow_state_differs", "1 if the state differs from that of other masters", self._differs())
+        page.gauge(
+            "tiflow_state_differs",
+            "1 if the state differs from that of other masters",
+            self._context.comparison.difference is not None,
+        )
         page.counter("tiflow_log_lines_dropped_total", "Log lines that could not be written", dropped_lines())
         gauges.write_raft(page, self._raft)
         gauges.write_metadata(page, self._metadata())
@@ -130,10 +122,9 @@ class Monitoring:
         page.counter("tiflow_placement_refusals_total", "Samples of why a job waits", self._refusals, "filter")
         if leader is not None:  # the state of a follower may have any age
             self._work.projects.write_gauges(page, state)
-            gauges.write_jobs(page, state, leader.wall_ms())
+            gauges.write_jobs(page, state, self._context.proposer.wall_ms())
             gauges.write_executors(page, state, leader.sessions, self._executor_groups)
-            page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.lease_age_s())
-        if leader is not None and leader.blobs is not None:
+            page.gauge("tiflow_session_lease_age_seconds_max", "Longest time since a renewal", leader.leases.age_s())
             gauges.write_data(page, state, leader.blobs)
             if leader.blobs.census.knows_projects:
                 self._work.projects.write_data(page, leader.blobs.catalog.needed_bytes, leader.blobs.quota_bytes)

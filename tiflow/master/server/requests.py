@@ -1,8 +1,7 @@
 """Checks and dispatches client requests: handled here if this master is the leader, otherwise forwarded to it."""
 
 import asyncio
-import re
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
@@ -31,11 +30,13 @@ from tiflow.master.api.authorization import (
     subject_of,
     with_allowed_waiter,
 )
+from tiflow.master.api.handlers import Handler
+from tiflow.master.auth.forwarding import on_behalf
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.rate_limits import Allowance, RateLimits
-from tiflow.master.context import StateReader, current_principal, reads_stale
+from tiflow.master.context import Context, current_principal, reads_stale
+from tiflow.master.events.feed import Feed
 from tiflow.rpc.api import (
-    METHODS,
     STALE_READS,
     CloneJob,
     CreateSchedule,
@@ -53,9 +54,7 @@ from tiflow.rpc.api import (
     encode,
     encode_request,
 )
-from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.rpc.status import from_rpc_error, is_ours
-from tiflow.rpc.to_peers import Channels, Metadata
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
 from tiflow.security.principal import EXECUTOR, MASTER, UNVERIFIED, Caller, Principal
@@ -70,31 +69,21 @@ T = TypeVar("T")
 log = structlog.get_logger()
 
 
-class Api:
-    """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
-    case: `cancel_job(request, caller)`."""
-
-    subscribe: Subscribe
+class RequestRouter:
+    """Checks the rights for each request, and passes it to its handler in `master.api.handlers`."""
 
     def __init__(
-        self,
-        name: str,
-        reader: StateReader,
-        channels: Channels,
-        gate: GrpcGate,
-        limits: RateLimits,
-        *services: object,
+        self, context: Context, gate: GrpcGate, feed: Feed, handlers: Mapping[type[Request[Any]], Handler]
     ) -> None:
-        self.own = Caller(Principal(MASTER, name))  #: this master as a caller
-        self.limits = limits
-        self._reader = reader
-        self._gate, self._audit = gate, gate.audit
+        self.own = Caller(Principal(MASTER, context.config.name))  #: this master as a caller
+        self.limits = RateLimits(context.config.security.project_share)
+        self.subscribe: Subscribe = feed.subscribe
+        self._context = context
+        self._gate = gate
+        self._audit = context.audit
         self._schedules: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._channels = channels
-        self._handlers: dict[type[Request[Any]], Callable[..., Any]] = {
-            kind: next(getattr(service, method) for service in services if hasattr(service, method))
-            for kind, method in ((kind, method_name(kind)) for kind in METHODS.values())
-        }
+        self._channels = context.channels
+        self._handlers = handlers
 
     async def answer(self, kind: type[Request[Any]], data: bytes, caller: Caller) -> bytes:
         """Return the encoded answer to an encoded request. Raises TiflowError."""
@@ -156,20 +145,20 @@ class Api:
         """Check the object of a request, and return the reply or the stream of replies."""
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
         right, reply = rights.RIGHTS[kind.__name__], None
-        about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
+        about = subject_of(self._context.state, right, request) if right.is_audited or not kind.reads else None
         try:
             if type(request) is ReadExecutor:
-                await check_relayed(self._reader, principal, request)
+                await check_relayed(self._context, principal, request)
             elif principal.projects:
                 request, uid = await check_projects(
-                    self._reader, principal, right, request, self.limits.project_share
+                    self._context, principal, right, request, self.limits.project_share
                 )
                 caller = replace(caller, job_uid=uid)
                 if right.spec and about:  # it may have got the default project of the caller
-                    about = subject_of(self._reader.state, right, request)
+                    about = subject_of(self._context.state, right, request)
             elif principal.kind == EXECUTOR and right.uid:
-                check_placed(self._reader.state, principal, request)
-            reply = self._handlers[kind](with_allowed_waiter(self._reader.state, principal, request), caller)
+                check_placed(self._context.state, principal, request)
+            reply = self._handlers[kind](with_allowed_waiter(self._context.state, principal, request), caller)
             reply, outcome = reply if kind.streams else await reply, "OK"
             return reply
         except TiflowError as error:
@@ -178,7 +167,7 @@ class Api:
         finally:
             is_routine = principal.kind == MASTER and not right.role
             if (about and not is_routine) or outcome == PermissionDenied.code:
-                subject, project = about or subject_of(self._reader.state, right, request)
+                subject, project = about or subject_of(self._context.state, right, request)
                 project = getattr(reply, "project", project)  # also of an archived job
                 if isinstance(request, CloneJob | StartJob) and outcome != PermissionDenied.code:
                     subject = f"{getattr(reply, 'id', request.new_id)} from {subject}"
@@ -249,17 +238,7 @@ class Api:
     def _check_leader(self, kind: type[Request[Any]]) -> None:
         """Raise NotLeader on a follower, before the request is decoded, unless any master may answer it."""
         if not kind.anywhere:
-            _ = self._reader.reading_leader
-
-
-def on_behalf(master: str, caller: Caller) -> Metadata:
-    """Return the metadata with which a master forwards a call."""
-    return (FORWARDED, master), (ON_BEHALF, encode((caller.principal, caller.peer)))
-
-
-def method_name(kind: type[Request[Any]]) -> str:
-    """Convert the name of a request to that of its method: CancelJob → cancel_job."""
-    return re.sub(r"(?<!^)(?=[A-Z])", "_", kind.__name__).lower()
+            _ = self._context.reading_leader
 
 
 async def _decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:

@@ -11,7 +11,8 @@ from typing import Any
 
 import grpc
 
-from tiflow.master.server.requests import on_behalf
+from tiflow.daemon import tasks
+from tiflow.master.auth.forwarding import on_behalf
 from tiflow.raft.node import RaftNode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
@@ -45,18 +46,18 @@ class Relay:
                 yield message
 
         async def downward() -> None:
-            with suppress(grpc.RpcError):
+            with suppress(grpc.RpcError, grpc.aio.BaseError):
                 async for message in call:
                     if message.HasField("welcome"):
                         message.welcome.relayed_from = leader
                     await context.write(message)
 
+        async def until_leader_changes() -> None:
+            while (known := self._raft.leader) is not None and known.address == leader:  # noqa: ASYNC110
+                await asyncio.sleep(WATCH_S)
+
         call = self._channels.session(leader, upward(), on_behalf(self._name, caller))
-        passing = asyncio.create_task(downward())
         try:
-            while not passing.done() and (known := self._raft.leader) is not None and known.address == leader:
-                await asyncio.wait([passing], timeout=WATCH_S)
+            await tasks.first(downward(), until_leader_changes())
         finally:
             call.cancel()
-            passing.cancel()
-            await asyncio.gather(passing, return_exceptions=True)

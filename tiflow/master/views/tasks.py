@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
 from tiflow.errors import InvalidArgument
-from tiflow.master.api.job_list import LIST_MAX
 from tiflow.master.views.jobs import check_task
 from tiflow.rpc import api
 from tiflow.sched.apply.dependencies import why_not
@@ -22,6 +21,7 @@ from tiflow.spec.items import item_text, items_slice
 from tiflow.spec.model import Command, GroupSpec, Python
 from tiflow.spec.views import TaskInfo
 
+LIST_MAX = 1_000  #: entries of one page of a list
 ITEM_CHARS = 200  #: shown of an item
 TASK_ENDED = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED)
 

@@ -1,0 +1,66 @@
+"""The handlers that list and drain executors."""
+
+from msgspec.structs import replace
+
+from tiflow.daemon.pacing import in_slices
+from tiflow.errors import NotFound
+from tiflow.master.context import Context
+from tiflow.master.monitoring.activity import Activity
+from tiflow.master.views.jobs import executor_info
+from tiflow.rpc import api
+from tiflow.sched.state.commands import (
+    DrainExecutor,
+    UndrainExecutor,
+)
+from tiflow.security.principal import Caller
+from tiflow.spec.views import (
+    ExecutorInfo,
+)
+
+
+class ExecutorService:
+    def __init__(self, context: Context, activity: Activity) -> None:
+        self._context = context
+        self._proposer = context.proposer
+        self._activity = activity
+
+    async def list_executors(self, request: api.ListExecutors, caller: Caller) -> list[ExecutorInfo]:
+        """Return all executors, ordered by name."""
+        state = await self._context.read()
+        leader = self._context.reading_leader
+        sessions, now_ms = (leader.sessions, self._proposer.now_ms()) if leader else ({}, state.now_ms)
+        ages_ms, failed = (
+            leader.leases.ages_ms() if leader else {},
+            self._activity.failures(self._context.clocks.own.now_ms()),
+        )
+        census = leader.blobs.census if leader else None
+        return [
+            replace(
+                executor_info(state, executor, sessions.get(executor.uid), now_ms),
+                lease_age_ms=ages_ms.get(executor.uid),
+                failed_last_hour=failed[executor.uid],
+                data_bytes=census.holder_bytes(executor.uid) if census and executor.uid in sessions else None,
+            )
+            async for executor in in_slices(sorted(state.executors.values(), key=lambda executor: executor.name))
+        ]
+
+    async def drain_executor(self, request: api.DrainExecutor, caller: Caller) -> ExecutorInfo:
+        return await self._order(DrainExecutor(request.name, request.deadline_ms))
+
+    async def undrain_executor(self, request: api.UndrainExecutor, caller: Caller) -> ExecutorInfo:
+        leader, info = self._context.leader, await self._order(UndrainExecutor(request.name))
+        leader.rebalancing.note_undrain(request.name)
+        return info
+
+    async def _order(self, command: DrainExecutor | UndrainExecutor) -> ExecutorInfo:
+        """Apply a command to an executor. Return the executor that has the name now, or had it last."""
+        leader, name = self._context.leader, command.name
+        await self._proposer.propose(command)
+        leader.wake()
+        state = self._context.state
+        uid = state.names.get(name) or next(
+            (uid for uid in reversed(state.executors) if state.executors[uid].name == name), None
+        )
+        if uid is None:
+            raise NotFound(f"executor {name} not found; `tiflow executor list` lists the executors")
+        return executor_info(state, state.executors[uid], leader.sessions.get(uid), self._proposer.now_ms())

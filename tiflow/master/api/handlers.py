@@ -1,0 +1,178 @@
+"""Builds the services, and says which of their methods handles each request of `tiflow.rpc.api`."""
+
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+from tiflow.master.api.attempts import AttemptService
+from tiflow.master.api.blobs import BlobService
+from tiflow.master.api.executors import ExecutorService
+from tiflow.master.api.hosts import HostService
+from tiflow.master.api.jobs import JobService
+from tiflow.master.api.joining import JoinService
+from tiflow.master.api.masters import MasterService
+from tiflow.master.api.members import MemberService
+from tiflow.master.api.open_join import OpenJoinService
+from tiflow.master.api.overview import OverviewService
+from tiflow.master.api.pools import PoolService
+from tiflow.master.api.projects import ProjectService
+from tiflow.master.api.read_relay import ReadRelay
+from tiflow.master.api.schedules import ScheduleService
+from tiflow.master.api.secrets import SecretService
+from tiflow.master.api.status import StatusService
+from tiflow.master.api.storage import StorageService
+from tiflow.master.api.tickets import TicketService
+from tiflow.master.api.tokens import TokenService
+from tiflow.master.auth.audit import AuditService
+from tiflow.master.context import Context
+from tiflow.master.events.event_log import EventLog
+from tiflow.master.monitoring.activity import Activity
+from tiflow.master.replica.upgrade import UpgradeTimer
+from tiflow.master.views.item_pages import Pages
+from tiflow.rpc import api
+from tiflow.security.principal import Caller
+from tiflow.store.holder import Holder
+
+#: takes the request and its caller; returns an awaitable reply, or an asynchronous generator for a stream
+Handler: TypeAlias = Callable[[Any, Caller], Any]
+
+
+class Services:
+    """The objects whose methods handle requests, one for each noun of the API."""
+
+    def __init__(
+        self,
+        context: Context,
+        storage: StorageService,
+        open_join: OpenJoinService,
+        holder: Holder,
+        activity: Activity,
+        upgrade_timer: UpgradeTimer,
+    ) -> None:
+        self.storage = storage
+        self.open_join = open_join
+        self.jobs = JobService(context)
+        self.pools = PoolService(context)
+        self.members = MemberService(context, self.jobs)
+        self.schedules = ScheduleService(context, self.jobs)
+        self.projects = ProjectService(context)
+        self.executors = ExecutorService(context, activity)
+        self.masters = MasterService(context, storage, holder.store, upgrade_timer)
+        self.hosts = HostService(context)
+        self.overview = OverviewService(context, self.jobs, activity, storage, open_join)
+        self.status = StatusService(context, self.overview, self.masters)
+        self.events = EventLog(context.machine, context.raft)
+        self.tickets = TicketService(context)
+        self.blobs = BlobService(context, holder, self.tickets)
+        self.attempts = AttemptService(context, Pages(self.blobs.read_first))
+        self.read_relay = ReadRelay(context)
+        self.tokens = TokenService(context, self.masters)
+        self.secrets = SecretService(context)
+        self.joining = JoinService(context)
+        own_address, *other_addresses = context.replica.addresses
+        self.audit = AuditService(context.audit, own_address, other_addresses, context.channels)
+
+    def handlers(self) -> dict[type[api.Request[Any]], Handler]:
+        """Return the handler of each request."""
+        return {
+            api.SubmitJob: self.jobs.submit_job,
+            api.CloneJob: self.jobs.clone_job,
+            api.CheckJob: self.jobs.check_job,
+            api.GetJob: self.jobs.get_job,
+            api.ExplainJob: self.jobs.explain_job,
+            api.ListJobs: self.jobs.list_jobs,
+            api.JobEvents: self.jobs.job_events,
+            api.GetJobStory: self.jobs.get_job_story,
+            api.WatchJob: self.jobs.watch_job,
+            api.CancelJob: self.jobs.cancel_job,
+            api.PauseJob: self.jobs.pause_job,
+            api.ResumeJob: self.jobs.resume_job,
+            api.RetryJob: self.jobs.retry_job,
+            api.DeleteJob: self.jobs.delete_job,
+            api.RerunLost: self.jobs.rerun_lost,
+            api.GetGrid: self.jobs.get_grid,
+            api.SendSignal: self.jobs.send_signal,
+            api.ListSteps: self.jobs.list_steps,
+            api.StartJob: self.jobs.start_job,
+            api.AddGroup: self.pools.add_group,
+            api.CloseGroups: self.pools.close_groups,
+            api.CancelTasks: self.pools.cancel_tasks,
+            api.RenewClient: self.pools.renew_client,
+            api.RestartJob: self.members.restart_job,
+            api.ContinueJob: self.members.continue_job,
+            api.UpdateJob: self.members.update_job,
+            api.StartWorkers: self.members.start_workers,
+            api.StopWorkers: self.members.stop_workers,
+            api.PutCheckpoint: self.members.put_checkpoint,
+            api.DeleteCheckpoint: self.members.delete_checkpoint,
+            api.GetCheckpoint: self.members.get_checkpoint,
+            api.ListCheckpoints: self.members.list_checkpoints,
+            api.ListTasks: self.attempts.list_tasks,
+            api.GetAttempts: self.attempts.get_attempts,
+            api.GetTimeline: self.attempts.get_timeline,
+            api.GetErrors: self.attempts.get_errors,
+            api.ReadMember: self.attempts.read_member,
+            api.PostToMember: self.attempts.post_to_member,
+            api.ListExecutorTasks: self.attempts.list_executor_tasks,
+            api.CreateSchedule: self.schedules.create_schedule,
+            api.UpdateSchedule: self.schedules.update_schedule,
+            api.GetSchedule: self.schedules.get_schedule,
+            api.ListSchedules: self.schedules.list_schedules,
+            api.PauseSchedule: self.schedules.pause_schedule,
+            api.ResumeSchedule: self.schedules.resume_schedule,
+            api.DeleteSchedule: self.schedules.delete_schedule,
+            api.TriggerSchedule: self.schedules.trigger_schedule,
+            api.SetProject: self.projects.set_project,
+            api.ListProjects: self.projects.list_projects,
+            api.DeleteProject: self.projects.delete_project,
+            api.ListExecutors: self.executors.list_executors,
+            api.DrainExecutor: self.executors.drain_executor,
+            api.UndrainExecutor: self.executors.undrain_executor,
+            api.GetResultStore: self.masters.get_result_store,
+            api.RaftStatus: self.masters.raft_status,
+            api.RaftTransfer: self.masters.raft_transfer,
+            api.FinalizeUpgrade: self.masters.finalize_upgrade,
+            api.HoldCluster: self.masters.hold_cluster,
+            api.RaftSnapshot: self.masters.raft_snapshot,
+            api.ClusterStatus: self.masters.cluster_status,
+            api.InspectMaster: self.hosts.inspect_master,
+            api.ReportMaster: self.hosts.report_master,
+            api.InspectExecutors: self.hosts.inspect_executors,
+            api.ReportExecutor: self.hosts.report_executor,
+            api.GetOverview: self.overview.get_overview,
+            api.GetStatus: self.status.get_status,
+            api.WatchEvents: self.events.watch_events,
+            api.MoveMetadata: self.storage.move_metadata,
+            api.ReadArchive: self.storage.read_archive,
+            api.WriteValue: self.storage.write_value,
+            api.ReadValue: self.storage.read_value,
+            api.KeepBlobs: self.blobs.keep_blobs,
+            api.RenewLeases: self.blobs.renew_leases,
+            api.FindBlobs: self.blobs.find_blobs,
+            api.RefusePlacement: self.blobs.refuse_placement,
+            api.ReportBlobs: self.blobs.report_blobs,
+            api.WriteBlobs: self.blobs.write_blobs,
+            api.ReadBlobs: self.blobs.read_blobs,
+            api.ExpectBlobs: self.blobs.expect_blobs,
+            api.CopyBlobs: self.blobs.copy_blobs,
+            api.ReadExecutor: self.read_relay.read_executor,
+            api.GetCaller: self.tokens.get_caller,
+            api.Authenticate: self.tokens.authenticate,
+            api.CreateToken: self.tokens.create_token,
+            api.ShareToken: self.tokens.share_token,
+            api.ListTokens: self.tokens.list_tokens,
+            api.RevokeToken: self.tokens.revoke_token,
+            api.RevokeCertificates: self.tokens.revoke_certificates,
+            api.GetTicket: self.tickets.get_ticket,
+            api.FindOutputs: self.tickets.find_outputs,
+            api.FindMember: self.tickets.find_member,
+            api.PutSecret: self.secrets.put_secret,
+            api.ListSecrets: self.secrets.list_secrets,
+            api.DeleteSecret: self.secrets.delete_secret,
+            api.WriteSecretKey: self.secrets.write_secret_key,
+            api.ReadSecretKey: self.secrets.read_secret_key,
+            api.GetAuthority: self.joining.get_authority,
+            api.IssueCertificate: self.joining.issue_certificate,
+            api.CloseJoining: self.open_join.close_joining,
+            api.AdmitMaster: self.open_join.admit_master,
+            api.ReadAudit: self.audit.read_audit,
+        }

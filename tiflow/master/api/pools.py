@@ -1,0 +1,77 @@
+"""The handlers for pools: open jobs, to which a client adds groups of tasks for as long as it renews its lease."""
+
+from msgspec.structs import replace
+
+from tiflow.errors import NotFound
+from tiflow.master.context import Context
+from tiflow.master.leader.leader import Leader
+from tiflow.master.sessions.session import preparations
+from tiflow.rpc import api
+from tiflow.sched.apply.pools import revoked_ranges
+from tiflow.sched.state.commands import (
+    AddGroup,
+    CancelTasks,
+    CloseGroups,
+)
+from tiflow.sched.state.model import Group, Job, job_state
+from tiflow.security.principal import Caller
+from tiflow.spec.views import (
+    PoolInfo,
+)
+
+
+class PoolService:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._proposer = context.proposer
+
+    async def add_group(self, request: api.AddGroup, caller: Caller) -> PoolInfo:
+        uid, drop = request.uid, request.drop
+        self._context.record_wait(request.waiter, uid)
+        group = replace(request.group, retry=request.group.retry.with_defaults(self._context.retry))
+        command = await self._proposer.admit(AddGroup(uid, request.number, group, drop))
+        leader = self._context.leader
+        leader.placer.place_new(self._context.state.job_of(uid), [Group(uid, group.name, 0, group.count, spec=group)])
+        job = await self._proposer.propose(command)
+        leader.pool_leases.renew(uid)
+        if gone := [name for name in drop if (uid, name) not in self._context.state.groups]:
+            leader.dispatcher.drop_groups(uid, gone)
+        if self._context.state.waiting:
+            leader.wake()
+        info = self._pool_info(job, tuple(name for name in drop if (uid, name) in self._context.state.groups))
+        if group.packages is None:
+            return info
+        # a busy pool sends no `RenewClient`
+        return replace(info, preparing=tuple(preparations(leader.sessions.values(), uid)))
+
+    async def close_groups(self, request: api.CloseGroups, caller: Caller) -> PoolInfo:
+        leader = self._context.leader
+        await self._proposer.propose(CloseGroups(request.uid))
+        return await self._renewed(leader, request.uid)
+
+    async def cancel_tasks(self, request: api.CancelTasks, caller: Caller) -> tuple[tuple[int, int], ...]:
+        leader = self._context.leader
+        command = CancelTasks(request.uid, request.group, request.start, request.stop, request.force)
+        await self._proposer.propose(command)
+        if request.force:
+            leader.dispatcher.revoke_tasks(request.uid, request.group)
+        # from the state, so that a repeated request gets the same reply
+        return revoked_ranges(self._context.state, (request.uid, request.group), request.start, request.stop)
+
+    async def renew_client(self, request: api.RenewClient, caller: Caller) -> PoolInfo:
+        return await self._renewed(self._context.leader, request.uid)
+
+    async def _renewed(self, leader: Leader, uid: int) -> PoolInfo:
+        leader.pool_leases.renew(uid)
+        job = self._context.state.job_of(uid)
+        if job is not None:
+            return replace(self._pool_info(job), preparing=tuple(preparations(leader.sessions.values(), uid)))
+        if (archived := await self._context.archived("", uid)) is None:
+            raise NotFound(f"job with uid {uid} not found: it was deleted")
+        (job,) = archived.jobs.values()
+        return PoolInfo(archived.summary.states[uid], job.failure, ())
+
+    def _pool_info(self, job: Job, kept: tuple[str, ...] = ()) -> PoolInfo:
+        state = self._context.state
+        job = state.job_of(job.uid) or job
+        return PoolInfo(job_state(job, state.groups_of(job)), job.failure, kept)

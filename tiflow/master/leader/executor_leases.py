@@ -1,0 +1,108 @@
+"""Renews the leases of executors when their heartbeats arrive, and ends the executors whose leases have expired."""
+
+import asyncio
+
+import structlog
+
+from tiflow.master.leader.term import Term
+from tiflow.master.sessions.hold import HoldTimer
+from tiflow.master.sessions.leases import Leases
+from tiflow.master.sessions.session import Session
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.commands import (
+    ExpireExecutor,
+)
+
+GRANT_GATHER_S = 0.02  #: heartbeats that arrive within this time share a majority round, in seconds
+GATHER_PER_STRETCH = 0.04  #: this part of the stretch is added to it, at most half of the configured interval
+EXPIRED_AT_ONCE = 32  #: executors that are expired between two plans
+
+log = structlog.get_logger()
+
+
+class ExecutorLeases:
+    """Connects the pure bookkeeping of `Leases` to the clock, the sessions and the log."""
+
+    def __init__(self, term: Term) -> None:
+        config = term.config
+        self.ttl_s = config.keepalive_ttl.seconds
+        self.keepalive_s = config.keepalive_interval.seconds
+        self.table = Leases(self.ttl_s, config.keepalive_stretch_max.seconds)
+        self.hold = HoldTimer(self.table)
+        self._term = term
+        self._machine = term.machine
+        self._proposer = term.proposer
+        self._now_s = asyncio.get_running_loop().time
+        self._grants: list[tuple[Session, pb.LeaseGrant]] = []  #: waiting for a majority round
+        self._has_grants = asyncio.Event()
+
+    @property
+    def stretch_ms(self) -> int:
+        return self.table.stretch_ms(self._machine.state)
+
+    def ages_ms(self) -> dict[str, int]:
+        """Return the time since the last renewal of each lease, by executor uid."""
+        return self.table.ages_ms(self._now_s())
+
+    def age_s(self) -> float:
+        """See `Leases.age_s`."""
+        return self.table.age_s(self._now_s())
+
+    def renew(self, uid: str, incarnation: int) -> bool:
+        """Renew a lease. Return False if it has already expired."""
+        return self.table.grant(uid, incarnation, self._now_s(), self.stretch_ms)
+
+    def take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
+        """Renew the lease of the session's executor. `grant` tells the executor later."""
+        now_s = self._now_s()
+        if not self.renew(session.executor_uid, session.incarnation):
+            return
+        self.table.confirm(session.executor_uid, beat.lease_left_ms / 1_000, now_s)
+        hold = self.hold.grant(self._machine.state, now_s)
+        grant = pb.LeaseGrant(seq=beat.seq, term=self._term.number, hold=hold, stretch_ms=self.stretch_ms)
+        self._grants.append((session, grant))
+        self._has_grants.set()
+
+    async def grant(self) -> None:
+        """Acknowledge heartbeats, each after a majority round that began after its receipt: a leader that was paused
+        and replaced must not renew a lease that its successor lets expire."""
+        while True:
+            await self._has_grants.wait()
+            await asyncio.sleep(
+                GRANT_GATHER_S + min(GATHER_PER_STRETCH * self.stretch_ms / 1_000, self.keepalive_s / 2)
+            )
+            self._has_grants.clear()
+            grants, self._grants = self._grants, []
+            await self._term.raft.barrier()
+            wall_ms = self._proposer.wall_ms()
+            for session, grant in grants:
+                grant.wall_ms = wall_ms
+                session.send(pb.LeaderMessage(lease_grant=grant))
+
+    def expired(self) -> list[tuple[str, int]]:
+        """Return the uids and incarnations of some executors that are alive in the state, but have no lease."""
+        found = []
+        for uid, incarnation in self.table.expired(self._now_s())[:EXPIRED_AT_ONCE]:
+            executor = self._machine.state.executors.get(uid)
+            if executor is not None and executor.alive and executor.incarnation == incarnation:
+                found.append((uid, incarnation))
+            else:
+                self.table.forget(uid, incarnation)
+        return found
+
+    async def expire(self, command: ExpireExecutor) -> None:
+        """End an incarnation of an executor, which makes its tasks wait for another executor."""
+        executor = self._machine.state.executors.get(command.uid)
+        await self._proposer.propose_internal(command)
+        self.table.forget(command.uid, command.incarnation)
+        name = executor.name if executor else command.uid
+        if command.goodbye:
+            log.info("executor_expired", executor=name, reason=command.reason)
+        else:
+            log.warning("executor_expired", executor=name, reason=command.reason)
+        session = self._term.sessions.get(command.uid)
+        # the session may belong to a newer incarnation
+        if session is not None and session.incarnation == command.incarnation:
+            del self._term.sessions[command.uid]
+            session.close(pb.LeaderMessage(expired=pb.Expired()))
+        self._term.wake()

@@ -1,0 +1,157 @@
+"""The leader's main loop.
+
+The loop is level-triggered: it reads the state, proposes the commands that are due, and dispatches the tasks whose
+placement was committed. A lost wake-up only causes a delay.
+"""
+
+import asyncio
+
+import structlog
+
+from tiflow.errors import (
+    Internal,
+    NoSpace,
+)
+from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.placement import Placer
+from tiflow.master.leader.pool_leases import PoolLeases
+from tiflow.master.leader.schedules import ScheduleRunner
+from tiflow.master.leader.term import Term
+from tiflow.sched.apply.admission import LIMITS
+from tiflow.sched.plan.duties import due, due_timers, next_due_ms
+from tiflow.sched.state.commands import (
+    FORMAT,
+    CancelJob,
+    CloseGroups,
+    ExpireExecutor,
+    ExpireJob,
+    MarkState,
+    SetLimits,
+)
+from tiflow.sched.state.commit import State
+
+WAIT_MIN_S = 0.005
+NO_SPACE_PAUSE_S = 1.0
+MARK_EVERY_S = 10.0  #: interval between marks at which masters compare their states, in seconds
+
+log = structlog.get_logger()
+
+
+class SchedulingLoop:
+    def __init__(
+        self,
+        term: Term,
+        leases: ExecutorLeases,
+        pool_leases: PoolLeases,
+        schedules: ScheduleRunner,
+        placer: Placer,
+        dispatcher: Dispatcher,
+    ) -> None:
+        self._term = term
+        self._machine = term.machine
+        self._proposer = term.proposer
+        self._leases = leases
+        self._pool_leases = pool_leases
+        self._schedules = schedules
+        self._placer = placer
+        self._dispatcher = dispatcher
+        self._mark_s = asyncio.get_running_loop().time() + MARK_EVERY_S
+
+    async def run(self) -> None:
+        """Run the loop, and retry if the disk is full. Leases are still renewed in the meantime."""
+        while True:
+            try:
+                await self._schedule()
+            except NoSpace as error:
+                log.warning("scheduling_paused", reason=str(error))
+                await self._placer.revoke()  # cancel and drain still work
+                self._dispatcher.send_ended_jobs()
+                self._dispatcher.send_access()
+                await asyncio.sleep(NO_SPACE_PAUSE_S)
+
+    async def _schedule(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            if progress := self._leases.hold.progress(self._machine.state, loop.time()):
+                await self._proposer.propose_internal(progress)
+            state = self._machine.state
+            now_ms = self._proposer.now_ms()
+            for command in due(state, self._leases.expired(), now_ms, self._pool_leases.expired(state)):
+                try:
+                    await self._propose_duty(command)
+                except Internal as error:  # the next round retries it; continue with the others
+                    log.error("command_failed", command=command, reason=str(error))
+            await self._schedules.fire_due()
+            if (
+                state.steps.timers
+                and self._term.clocks.is_trusted()
+                and (timers := due_timers(state, self._proposer.wall_ms()))
+            ):
+                await self._proposer.propose_internal(timers)
+            await self._set_limits(state)
+            await self._mark_state(loop.time())
+            self._dispatcher.send_ended_jobs()
+            self._dispatcher.send_access()
+            self._placer.times.prune(state)
+            if await self._placer.place(now_ms):
+                await asyncio.sleep(0)
+            else:
+                await self._wait_for_work(loop)
+
+    async def _set_limits(self, state: State) -> None:
+        """Apply the limits of this release once the upgrade is finalized."""
+        if state.limits != LIMITS and state.format == FORMAT:
+            await self._proposer.propose_internal(SetLimits(LIMITS))
+            log.info("limits_set", limits=LIMITS)
+
+    async def _mark_state(self, now_s: float) -> None:
+        """Mark the log so that the masters compare their states, if anything has changed."""
+        marks, revision = self._machine.state.marks, self._machine.state.revision
+        if (
+            len(self._term.config.raft.peers) > 1
+            and now_s >= self._mark_s
+            and (not marks or marks[-1].revision < revision)
+        ):
+            self._mark_s = now_s + MARK_EVERY_S
+            await self._proposer.propose_internal(MarkState())
+
+    async def _wait_for_work(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wait until woken, or until the next lease, retry, deadline or schedule is due."""
+        waits = [1.0]
+        leases_s = (self._leases.table.next_s(), self._pool_leases.next_s())
+        waits += [lease_s - loop.time() for lease_s in leases_s if lease_s is not None]
+        now_ms = self._proposer.now_ms()
+        if (due_ms := next_due_ms(self._machine.state, now_ms)) is not None:
+            waits.append((due_ms - now_ms) / 1_000)
+        if (fire_ms := self._schedules.next_in_ms()) is not None:
+            waits.append(fire_ms / 1_000)
+        if (timers := self._machine.state.steps.timers) and self._term.clocks.is_trusted():
+            waits.append((timers[0][0] - self._proposer.wall_ms()) / 1_000)
+        if self._machine.state.orphans:
+            waits.append(0.0)
+        if (delay_ms := restore_delay_ms(self._machine.state, self._leases, now_ms)) > 0:
+            waits.append(delay_ms / 1_000)
+        await self._term.wakeup.wait(max(min(waits), WAIT_MIN_S))
+
+    async def _propose_duty(self, command: object) -> None:
+        if isinstance(command, ExpireExecutor):
+            await self._leases.expire(command)
+        elif isinstance(command, CloseGroups):
+            if await self._proposer.propose_internal(command):
+                log.info("job_failed", uid=command.uid, reason=command.failure)
+        elif isinstance(command, ExpireJob):
+            if reason := await self._proposer.propose_internal(command):
+                log.info("job_failed", uid=command.uid, reason=reason)
+        elif isinstance(command, CancelJob):
+            await self._proposer.propose_internal(command)
+        else:
+            raise AssertionError(f"unknown duty {command!r}")
+
+
+def restore_delay_ms(state: State, leases: ExecutorLeases, now_ms: int) -> int:
+    """Return how long placement must still wait after a restore. An unknown number of executors of the lost cluster
+    may still run the restored jobs, until their leases have ended."""
+    if not state.restored_from:
+        return 0
+    return state.restored_at_ms + int(leases.table.duration_s_max * 1_000) - now_ms

@@ -1,0 +1,110 @@
+"""Reads the messages of an executor's session, and passes each to the part of the leader that handles it."""
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+
+import structlog
+
+from tiflow.errors import (
+    TiflowError,
+)
+from tiflow.master.archive.archive import Archive
+from tiflow.master.leader.builds import Builds
+from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.members import MemberTracker
+from tiflow.master.leader.steps import StepRequests
+from tiflow.master.leader.task_reports import TaskReports
+from tiflow.master.leader.term import Term
+from tiflow.master.sessions.session import Session
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.state.commands import (
+    ExpireExecutor,
+)
+
+KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
+KEPT_PAUSE_S = 0.005
+BATCHES_PENDING_MAX = 8  #: maximum number of uncommitted event batches per executor; a correct executor sends 2
+
+log = structlog.get_logger()
+
+
+class SessionReader:
+    def __init__(
+        self,
+        term: Term,
+        leases: ExecutorLeases,
+        reports: TaskReports,
+        steps: StepRequests,
+        members: MemberTracker,
+        archive: Archive,
+    ) -> None:
+        self._term = term
+        self._machine = term.machine
+        self._leases = leases
+        self._reports = reports
+        self._steps = steps
+        self._members = members
+        self._archive = archive
+        self._builds = Builds(term.proposer)
+
+    async def read(self, session: Session, messages: AsyncIterator[pb.ExecutorMessage]) -> None:
+        """Process the messages of an executor until its stream ends."""
+        pending: set[asyncio.Task[None]] = set()
+        answering: asyncio.Task[None] | None = None
+        async for message in messages:
+            await self._term.turns.wait()
+            if session.closed:
+                return
+            kind = message.WhichOneof("body")
+            if kind == "heartbeat":
+                self._take_heartbeat(session, message.heartbeat)
+            elif kind == "events":
+                if len(pending) >= BATCHES_PENDING_MAX:  # stop reading until a batch is committed
+                    await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                task = self._term.spawn_for(session, self._reports.commit(session, message.events))
+                pending.add(task)
+                task.add_done_callback(pending.discard)
+            elif kind == "step_calls":
+                self._steps.take(session, message.step_calls.calls)
+            elif kind == "report":
+                self._members.take_report(session, message.report)
+            elif kind == "draining":
+                session.draining = True
+            elif kind == "held":
+                placed = self._machine.state.on_executor.get(session.executor_uid, ())
+                if not session.matches(placed, message.held.placements):
+                    log.error("session_diverged", executor_uid=session.executor_uid)
+                    session.close()  # the executor reconnects with a Hello and receives its complete state
+            elif kind == "kept":
+                if answering is None or answering.done():  # each may be large; the executor asks again later
+                    answering = self._term.spawn_for(session, self._answer_kept(session, message.kept.job_uids))
+            elif kind == "goodbye":
+                await asyncio.gather(*pending)  # commit the last results first
+                if not session.closed:
+                    await self._expire_session(session)
+                return
+
+    def _take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
+        session.take_heartbeat(beat, asyncio.get_running_loop().time())
+        self._leases.take_heartbeat(session, beat)
+        if session.preparing:
+            for command in self._builds.take_new(self._machine.state, session):
+                self._term.spawn(self._builds.note(command))
+
+    async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
+        for start in range(0, len(uids), KEPT_AT_ONCE):
+            try:
+                deleted = await self._archive.deleted(list(uids[start : start + KEPT_AT_ONCE]))
+            except TiflowError:
+                return  # archived jobs are only in the database; the executor asks again
+            if deleted:
+                session.send(pb.LeaderMessage(deleted=pb.Deleted(job_uids=deleted)))
+            await asyncio.sleep(KEPT_PAUSE_S)
+            if session.closed:
+                return
+
+    async def _expire_session(self, session: Session) -> None:
+        reason = "its agent died and its tasks were killed" if session.final_report else "it was shut down"
+        command = ExpireExecutor(session.executor_uid, session.incarnation, reason, goodbye=not session.final_report)
+        await self._leases.expire(command)
+        session.close(pb.LeaderMessage(expired=pb.Expired()))

@@ -1,0 +1,53 @@
+"""What all parts of the leader share during one term."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+from tiflow.daemon.eventloop import Wakeup
+from tiflow.daemon.tasks import Scope
+from tiflow.daemon.turns import Turns
+from tiflow.errors import OutcomeUnknown, Unavailable
+from tiflow.master.replica.replica import Replica
+from tiflow.master.sessions.session import Session
+from tiflow.rpc import tiflow_pb2 as pb
+
+#: A proposal fails with these errors when the leadership ends or the disk is full. The work is not lost, because the
+#: scheduling loop of this leader or of the next one finds it again in the state.
+TRANSIENT_ERRORS = (Unavailable, OutcomeUnknown)
+
+
+class Term:
+    """The Raft term `number`, in which this master is the leader. Its background tasks end with it."""
+
+    def __init__(self, number: int, replica: Replica) -> None:
+        self.number = number
+        self.config = replica.config
+        self.raft = replica.raft
+        self.machine = replica.machine
+        self.proposer = replica.proposer
+        self.clocks = replica.clocks
+        self.sessions: dict[str, Session] = {}  #: by the uid of the executor
+        self.turns = Turns()  #: spreads the reads and writes of all sessions over iterations of the event loop
+        self.tasks = Scope("term")
+        self.wakeup = Wakeup()
+
+    def wake(self) -> None:
+        """Wake the scheduling loop, because there may be work."""
+        self.wakeup.set()
+
+    def redirect(self) -> pb.LeaderMessage:
+        """Return the message that sends an executor to the next leader, or to any master if none is known."""
+        leader = self.raft.leader
+        if leader is None or self.raft.is_leader:
+            return pb.LeaderMessage(redirect=pb.Redirect(leader=""))
+        return pb.LeaderMessage(redirect=pb.Redirect(leader=leader.address))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` until the term ends. An unexpected exception stops this master."""
+        return self.tasks.spawn(work, expected=TRANSIENT_ERRORS)
+
+    def spawn_for(self, session: Session, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run work that an executor has asked for. An unexpected exception is logged and closes only that session:
+        the executor would send the same message to each new leader, and so stop all masters in turn."""
+        return self.tasks.spawn(work, expected=TRANSIENT_ERRORS, on_error=session.close)

@@ -1,0 +1,108 @@
+"""Follows the role of this master in Raft, and runs a `Leader` for each term in which this master leads."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+import structlog
+
+from tiflow.daemon.tasks import Scope, first
+from tiflow.errors import OutcomeUnknown, TiflowError, Unavailable
+from tiflow.master.api.handlers import Services
+from tiflow.master.archive.archive import Archive
+from tiflow.master.archive.takeover import lead_unless_data_is_lost, take_over
+from tiflow.master.context import Context
+from tiflow.master.leader.leader import Leader
+from tiflow.master.leader.traces import Trace, Traces
+from tiflow.sched.state.commands import MarkState
+
+LEAD_RETRY_S = 0.05  #: pause before this master leads again in the same term, in seconds
+TRANSFER_S_MAX = 2.0
+
+log = structlog.get_logger()
+
+
+class Leadership:
+    """With `restore`, a new cluster takes over the jobs in the metadata database. `export` sends a trace to the
+    collector, if tracing is configured."""
+
+    def __init__(
+        self, context: Context, services: Services, export: Callable[[Trace], None] | None, *, restore: bool
+    ) -> None:
+        self._context = context
+        self._services = services
+        self._export = export
+        self._restore = restore
+        self._raft = context.raft
+        self._roles: asyncio.Queue[tuple[str, int]] = asyncio.Queue()  #: changes of the role, with their terms
+
+    async def run(self) -> None:
+        """Runs until it is canceled. An error in the leader stops this master, because a leader that does nothing
+        would block the whole cluster."""
+        self._raft.on_role(lambda role, term: self._roles.put_nowait((role, term)))
+        if self._raft.is_leader:
+            self._roles.put_nowait(("leader", self._raft.term))
+        role, term = await self._roles.get()
+        while True:
+            log.info("role_changed", role=role, term=term)
+            async with Scope("role") as tasks:
+                if role == "leader":
+                    tasks.spawn(self._lead(term))
+                role, term = await self._roles.get()
+
+    async def transfer(self) -> None:
+        """Transfer the leadership to an up-to-date follower, so that a planned stop needs no election."""
+        if self._raft.is_leader and self._context.replica.other_members:
+            with contextlib.suppress(TiflowError, TimeoutError):
+                async with asyncio.timeout(TRANSFER_S_MAX):
+                    await self._raft.transfer()
+
+    async def _lead(self, term: int) -> None:
+        context = self._context
+        await lead_unless_data_is_lost(
+            context.config,
+            self._raft.cluster_id,
+            context.machine,
+            lambda: self._lead_term(term),
+            restore=self._restore,
+        )
+
+    async def _lead_term(self, term: int) -> None:
+        while self._raft.is_leader and self._raft.term == term:
+            self._context.proposer.begin_term()
+            try:
+                await self._prepare()
+            except (Unavailable, OutcomeUnknown) as error:
+                log.info("leadership_ended", term=term, reason=str(error))
+            else:
+                with self._services.storage.opened(term) as archive:
+                    await self._run_leader(term, archive)
+            await asyncio.sleep(LEAD_RETRY_S)
+
+    async def _prepare(self) -> None:
+        """Do what must be done before the first request of a term. Raises Unavailable, OutcomeUnknown."""
+        context = self._context
+        await self._services.masters.upgrade.set_first_format()
+        context.restoring = True
+        try:
+            await take_over(context.config, self._raft, context.machine, context.proposer, wanted=self._restore)
+            if any(not history.id for history in context.state.histories):
+                await context.proposer.propose_internal(MarkState())
+            await self._services.storage.decide()
+            await self._services.open_join.decide()
+            await context.secrets.fetch_keys()
+        finally:
+            context.restoring = False
+
+    async def _run_leader(self, term: int, archive: Archive) -> None:
+        """Lead until the leadership is lost."""
+        context = self._context
+        traces = None
+        if self._export is not None:
+            traces = Traces(context.config.traces.share, context.machine, context.proposer.wall_ms, self._export)
+        leader = Leader(term, context.replica, archive, context.secrets, context.comparison, traces)
+        context.set_leader(leader, archive)
+        try:
+            await first(leader.run(), self._services.storage.lead(archive), self._services.masters.upgrade.run())
+        finally:
+            context.set_leader(None)

@@ -1,0 +1,38 @@
+"""Asks the other masters for their status."""
+
+import asyncio
+
+import grpc
+
+from tiflow.errors import Internal
+from tiflow.master.replica.replica import Replica
+from tiflow.raft.api import Member
+from tiflow.rpc import api
+from tiflow.spec.views import MasterInfo
+
+PEER_TIMEOUT_S = 1.0
+
+
+class OtherMasters:
+    def __init__(self, replica: Replica) -> None:
+        self._members = replica.other_members
+        self._channels = replica.channels
+        #: by address: the name that the master reported last, so that an unreachable master keeps its name
+        self._names = {member.address: member.name for member in self._members}
+
+    async def statuses(self) -> list[MasterInfo]:
+        """Return the status of each of the other masters, in the order of the peer list."""
+        return await asyncio.gather(*map(self._status, self._members))
+
+    async def _status(self, member: Member) -> MasterInfo:
+        """Return the status that another master reports."""
+        try:
+            (found,) = await self._channels.ask(member.address, api.RaftStatus(), timeout_s=PEER_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            reason = await self._channels.why(member.address, error)
+        except Internal as error:
+            reason = str(error)
+        else:
+            self._names[member.address] = found.name
+            return found
+        return MasterInfo(self._names[member.address], member.address, role="unreachable", error=reason)

@@ -1,0 +1,40 @@
+"""The parts that every master has, whatever its role."""
+
+from dataclasses import dataclass
+
+from tiflow.config.master import MasterConfig
+from tiflow.master.replica.clocks import Clocks
+from tiflow.master.replica.proposer import Proposer
+from tiflow.raft.api import Member
+from tiflow.raft.node import RaftNode
+from tiflow.rpc.to_peers import Channels
+from tiflow.sched.apply.machine import Machine
+from tiflow.sched.state.commit import State
+
+
+@dataclass(frozen=True)
+class Replica:
+    """One master's copy of the replicated state, and the means to change it and to call the other processes."""
+
+    config: MasterConfig
+    name: str  #: the name of this master in Raft: its address, or `config.name` if it is the only master
+    members: tuple[Member, ...]  #: all masters, including this one
+    raft: RaftNode
+    machine: Machine
+    proposer: Proposer
+    clocks: Clocks
+    channels: Channels
+
+    @property
+    def state(self) -> State:
+        """The state as this master has applied it, which may be stale."""
+        return self.machine.state
+
+    @property
+    def other_members(self) -> list[Member]:
+        return [member for member in self.members if member.address != self.config.advertise_addr]
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The addresses of all masters, beginning with this master's."""
+        return (self.config.advertise_addr, *(member.address for member in self.other_members))

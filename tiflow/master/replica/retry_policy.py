@@ -1,0 +1,26 @@
+"""Completes the retry policies of a job before it is proposed. The log then has the whole policy, so masters with
+different settings still apply it alike."""
+
+from msgspec.structs import replace
+
+from tiflow.spec.follow_ups import changed
+from tiflow.spec.model import DURABLE_RETRY, GROUPS_PER_JOB_MAX, MEMBER_RETRY, JobSpec, RetryPolicy
+from tiflow.spec.rules import Length
+
+
+def with_retry_policy(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
+    """Return the spec and its follow-ups with defaults for the parts of their retry policies that are not set.
+    `configured` is the masters' default for ordinary tasks."""
+    return changed(spec, lambda job: _complete(job, configured))
+
+
+def _complete(spec: JobSpec, configured: RetryPolicy) -> JobSpec:
+    Length(0, GROUPS_PER_JOB_MAX).check("groups", spec.groups)  # before each of them is copied
+    if spec.framework:
+        defaults = MEMBER_RETRY
+    elif spec.durable:
+        defaults = DURABLE_RETRY
+    else:
+        defaults = configured
+    groups = [replace(group, retry=group.retry.with_defaults(defaults)) for group in spec.groups]
+    return replace(spec, groups=tuple(groups))

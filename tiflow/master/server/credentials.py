@@ -1,0 +1,40 @@
+"""The background loops that keep the credentials of callers and of this master up to date."""
+
+import asyncio
+from contextlib import suppress
+
+import structlog
+
+from tiflow.errors import TiflowError
+from tiflow.master.context import Context
+from tiflow.master.server.requests import RequestRouter
+from tiflow.rpc import api
+
+CHECK_S = 0.5  #: interval at which the proofs of open streams are checked
+SHARE_S = 0.1  #: interval of attempts to share the token of this master
+
+log = structlog.get_logger()
+
+
+async def watch_callers(context: Context, requests: RequestRouter) -> None:
+    while True:
+        await asyncio.sleep(CHECK_S)
+        context.authenticator.end_invalid()
+        requests.limits.forget_idle()
+
+
+async def keep_files(context: Context, requests: RequestRouter) -> None:
+    """Keep the files of this master and the replicated state in agreement. Runs until it is canceled."""
+    identity = context.identity
+    while True:
+        token = context.authenticator.tokens[identity.admin.id]
+        try:
+            if token.revoked_at_ms:
+                await asyncio.to_thread(identity.renew_admin_token)
+        except OSError as error:
+            log.error("access_file_not_written", throttle="access", reason=str(error))
+        is_shared = token is not identity.admin or identity.is_insecure
+        if not is_shared and context.state.revision > 0:  # the first command of a cluster sets its format
+            with suppress(TiflowError):
+                await requests.ask(api.ShareToken(token.id, token.digest), requests.own)
+        await asyncio.sleep(CHECK_S if is_shared else SHARE_S)

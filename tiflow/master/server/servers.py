@@ -1,0 +1,107 @@
+"""Starts and stops the gRPC server and the HTTP servers of a master."""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+
+import grpc
+from starlette.routing import Route
+
+from tiflow.base.values import address_host
+from tiflow.daemon import connections
+from tiflow.daemon.tasks import Scope
+from tiflow.errors import FailedPrecondition
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.web_gate import WebGate
+from tiflow.master.context import Context
+from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
+from tiflow.master.server.metrics import Monitoring
+from tiflow.master.server.requests import RequestRouter
+from tiflow.master.server.session_relay import Relay
+from tiflow.master.sessions.message_limits import session_handler
+from tiflow.rpc.server import GuardedServer
+from tiflow.security.tls import add_port
+from tiflow.web.dashboard import dashboard_routes
+from tiflow.web.guard import Guard
+from tiflow.web.members import MemberRoutes
+from tiflow.web.route import Position
+from tiflow.web.router import api_routes, application
+from tiflow.web.server import WebServer, in_use
+from tiflow.web.session import session_routes
+
+METRICS_CONNECTIONS_MAX = 32
+STOP_GRACE_S = 0.5
+
+
+class Servers:
+    """All calls to a master pass `gate`, and the requests of clients then go to `requests`."""
+
+    def __init__(self, context: Context, gate: GrpcGate, requests: RequestRouter, monitoring: Monitoring) -> None:
+        self._context = context
+        self._config = context.config
+        self._tls = context.identity.tls
+        self._gate = gate
+        self._requests = requests
+        self._monitoring = monitoring
+        self._budget = connections.raise_file_limit()
+
+    def create_grpc(self) -> grpc.aio.Server:
+        """Return the server for clients, executors and the other masters. Call this before Raft starts."""
+        context, gate, counts = self._context, self._gate, self._monitoring.grpc
+        server = grpc.aio.server(
+            options=[*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", self._budget.grpc)]
+        )
+        server.add_generic_rpc_handlers((ClientServer(self._requests, gate, counts),))
+        guarded = GuardedServer(server, gate.admit)
+        context.raft.add_to_server(guarded)
+        relay = Relay(self._config.name, context.raft, context.channels)
+        sessions = SessionServer(context, relay, gate, counts)
+        guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
+        return server
+
+    @contextlib.asynccontextmanager
+    async def serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
+        if not add_port(server, self._config.addr, self._tls):
+            raise FailedPrecondition(in_use(self._config.addr, "--addr"))
+        self._context.identity.save_for_clients()
+        await server.start()
+        try:
+            yield
+        finally:
+            await server.stop(STOP_GRACE_S)
+            self._context.identity.remove_for_clients()
+
+    def serve_metrics(self, listener: socket.socket) -> contextlib.AbstractAsyncContextManager[None]:
+        """Serve only the health checks and the metrics."""
+        return self._serve_http(listener, [], METRICS_CONNECTIONS_MAX)
+
+    def serve_web(self, listener: socket.socket) -> contextlib.AbstractAsyncContextManager[None]:
+        """Serve the REST API and the dashboard, as well as the health checks and the metrics."""
+        members = MemberRoutes(lambda: self._context.state, self._context.channels)
+        routes = api_routes(self._requests, members, self._position)
+        routes += dashboard_routes(self._requests, self._config.http.cluster_name)
+        routes += session_routes()
+        return self._serve_http(listener, routes, self._budget.http)
+
+    @contextlib.asynccontextmanager
+    async def _serve_http(
+        self, listener: socket.socket, routes: list[Route], connections_max: int
+    ) -> AsyncIterator[None]:
+        gate = WebGate(self._gate, self._requests.limits, lambda: self._context.state)
+        app = application([*self._monitoring.routes(), *routes], gate.serve)
+        addresses = (self._config.http_addr, *self._context.replica.addresses)
+        hosts = [*self._config.http.allowed_hosts, *(address_host(address) for address in addresses)]
+        guard = Guard(app, hosts, gate.note_other_site)
+        server = WebServer(self._monitoring.http.middleware(guard), self._tls, connections_max)
+        serving = Scope("HTTP server").spawn(server.serve(sockets=[listener]))
+        try:
+            yield
+        finally:
+            server.stop()
+            await asyncio.wait([serving])
+
+    def _position(self) -> Position:
+        raft = self._context.raft
+        node = raft.status()
+        return Position(self._context.state.revision, node.leader or "", node.leader_contact_ms, raft.is_leader)
