@@ -1,8 +1,8 @@
 """The methods that masters serve to clients.
 
-Each method is a class: its fields are the request, `Request[...]` has the type of the reply, and class variables
-control how it is handled. Masters implement it as a method with the same name in snake_case: `CancelJob` as
-`cancel_job`.
+Each method is a class: its fields are the request, `Request[...]` has the type of the reply, `right` says who may
+call it, and other class variables control how it is handled. Masters implement it as a method with the same name in
+snake_case: `CancelJob` as `cancel_job`.
 
 Requests and replies are msgpack over gRPC. Fields with their default value are not sent, so an older master only
 refuses requests that use fields which it does not know. The types here limit numbers and lengths; the leader
@@ -16,7 +16,8 @@ from msgspec import Meta, Struct, msgpack
 
 from tiflow.errors import Internal, InvalidArgument
 from tiflow.security import tokens
-from tiflow.security.principal import Principal
+from tiflow.security.principal import ADMIN, EXECUTOR, JOIN, METRICS, OPERATOR, SUBMITTER, TASK, VIEWER, Principal
+from tiflow.security.rights import MASTERS_ONLY, Right
 from tiflow.security.tokens import TokenInfo
 from tiflow.spec.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, Timeline
 from tiflow.spec.blobs import (
@@ -80,10 +81,16 @@ Digest: TypeAlias = Annotated[bytes, Meta(min_length=32, max_length=32)]
 class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Base class of all methods. The name of the class is that of the method."""
 
+    right: ClassVar[Right]  #: who may call the method. Each class must declare its own
     reads: ClassVar[bool] = False  #: whether the method is read-only, so that its outcome is never unknown
     repeatable: ClassVar[bool] = True  #: whether it may be sent again if its outcome is unknown
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if not isinstance(vars(cls).get("right"), Right):
+            raise TypeError(f"{cls.__name__}: must declare who may call it, for example `right = Right(ADMIN)`")
 
 
 class Task(Struct, frozen=True, forbid_unknown_fields=True):
@@ -100,6 +107,7 @@ class Task(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SubmitJob(Request[JobInfo], frozen=True):
+    right = Right(SUBMITTER, submits=True, spec="spec")
     spec: JobSpec
     token: Text  #: generated once per submission, so that the request can be repeated
     token_at_ms: AtMs
@@ -109,6 +117,7 @@ class SubmitJob(Request[JobInfo], frozen=True):
 class CloneJob(Request[JobInfo], frozen=True):
     """Submit the description and the items of a job again, under another id."""
 
+    right = Right(SUBMITTER, submits=True, job="id")
     id: Text
     new_id: Text
     token: Text
@@ -118,6 +127,7 @@ class CloneJob(Request[JobInfo], frozen=True):
 class StartJob(Request[JobInfo], frozen=True):
     """Submit the durable job of a schedule with other arguments. It is not one of the schedule's runs."""
 
+    right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text
     new_id: Text
     items: tuple[bytes]
@@ -127,6 +137,7 @@ class StartJob(Request[JobInfo], frozen=True):
 
 
 class SendSignal(Request[None], frozen=True):
+    right = Right(SUBMITTER, adds=True, job="id", uid="uid")
     id: Text
     name: Text
     data: bytes  #: as `calls.encode` returns it
@@ -135,6 +146,7 @@ class SendSignal(Request[None], frozen=True):
 
 
 class ListSteps(Request[StepPage], frozen=True):
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
     id: Text
     uid: Count = 0
@@ -146,6 +158,7 @@ class ListSteps(Request[StepPage], frozen=True):
 class CheckJob(Request[JobInfo], frozen=True):
     """Return the job as it would be after its submission, with the executors that could run it. Changes nothing."""
 
+    right = Right(SUBMITTER, submits=True, spec="spec")
     reads = True
     spec: JobSpec
 
@@ -153,6 +166,7 @@ class CheckJob(Request[JobInfo], frozen=True):
 class GetJob(Request[JobInfo], frozen=True):
     """Return the state of a job, with the reasons why tasks wait."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     with_spec: bool = False
@@ -160,6 +174,7 @@ class GetJob(Request[JobInfo], frozen=True):
 
 
 class ListJobs(Request[JobPage], frozen=True):
+    right = Right(VIEWER)
     reads = True
     limit: Count = 100
     state: Text = ""  #: only jobs in this state; "": all
@@ -176,12 +191,14 @@ def list_jobs(wanted: JobFilter, limit: int, before_uid: int) -> ListJobs:
 
 
 class CancelJob(Request[JobInfo], frozen=True):
+    right = Right(SUBMITTER, also=(TASK,), job="id")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class DeleteJob(Request[None], frozen=True):
+    right = Right(SUBMITTER, job="id")
     id: Text
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
@@ -189,12 +206,14 @@ class DeleteJob(Request[None], frozen=True):
 class PauseJob(Request[JobInfo], frozen=True):
     """Stop placing tasks of a job. Tasks that are already placed run to their end."""
 
+    right = Right(SUBMITTER, job="id")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 
 class ResumeJob(Request[JobInfo], frozen=True):
+    right = Right(SUBMITTER, job="id")
     id: Text
     reason: Text = ""  #: for the history of the job
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
@@ -203,6 +222,7 @@ class ResumeJob(Request[JobInfo], frozen=True):
 class RetryJob(Request[JobInfo], frozen=True):
     """Run the tasks of an ended job again, except those that succeeded."""
 
+    right = Right(SUBMITTER, unarchives=True, job="id")
     id: Text
     token: Text
     group: Text = ""  #: only tasks of this group; "": all groups
@@ -213,6 +233,7 @@ class RetryJob(Request[JobInfo], frozen=True):
 class RestartJob(Request[JobInfo], frozen=True):
     """Start new attempts of the members of a framework job, which continue from their checkpoints."""
 
+    right = Right(SUBMITTER, unarchives=True, job="id")
     id: Text
     token: Text
     member: Text = ""  #: `master` or the name of a worker; "": all members
@@ -221,6 +242,7 @@ class RestartJob(Request[JobInfo], frozen=True):
 class ReadMember(Request[MemberReply], frozen=True):
     """Send a GET request to a member of a framework job."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     path: Text  #: as below /api/v1/jobs/ID/, with the query
@@ -229,6 +251,7 @@ class ReadMember(Request[MemberReply], frozen=True):
 class PostToMember(Request[MemberReply], frozen=True):
     """Send a POST request to a member of a framework job."""
 
+    right = Right(SUBMITTER, is_audited=True, job="id")
     repeatable = False
     id: Text
     path: Text  #: see `ReadMember`
@@ -238,12 +261,14 @@ class PostToMember(Request[MemberReply], frozen=True):
 class UpdateJob(Request[JobChange], frozen=True):
     """Change the description of the framework job `spec.id`."""
 
+    right = Right(SUBMITTER, adds=True, job="spec.id", spec="spec")
     spec: JobSpec
 
 
 class ContinueJob(Request[JobInfo], frozen=True):
     """Submit a framework job that starts with the checkpoints of an ended one."""
 
+    right = Right(SUBMITTER, submits=True, job="from_id", spec="spec")
     spec: JobSpec
     from_id: Text
     token: Text
@@ -257,6 +282,7 @@ class WatchJob(Request[JobUpdate], frozen=True):
     progress of its groups is sent at most every 50 ms.
     """
 
+    right = Right(VIEWER, is_audited=True, job="id", uid="uid")
     reads = True
     streams = True
     id: Text
@@ -270,12 +296,14 @@ class WatchJob(Request[JobUpdate], frozen=True):
 class GetGrid(Request[tuple[int, bytes]], frozen=True):
     """Return the number of tasks of a group, and their states (`sched/query/grid.py`) as gzip."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     group: Text = ""
 
 
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     group: Text = ""
@@ -286,6 +314,7 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
 
 
 class GetAttempts(Request[TaskAttempts], frozen=True):
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     group: Text
@@ -293,11 +322,13 @@ class GetAttempts(Request[TaskAttempts], frozen=True):
 
 
 class GetErrors(Request[JobErrors], frozen=True):
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
 
 
 class GetTimeline(Request[Timeline], frozen=True):
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     from_ms: Count = 0
@@ -306,6 +337,7 @@ class GetTimeline(Request[Timeline], frozen=True):
 
 
 class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
+    right = Right(VIEWER)
     reads = True
     name: Text
     start: tuple[Count, Count] = (0, 0)  #: placement and index
@@ -315,6 +347,7 @@ class ListExecutorTasks(Request[tuple[PlacedTask, ...]], frozen=True):
 class RerunLost(Request[JobInfo], frozen=True):
     """Run a task again because its result was lost with its executor."""
 
+    right = Right(SUBMITTER, unarchives=True, job="id", uid="uid")
     id: Text
     uid: Count
     row: Count
@@ -326,6 +359,7 @@ class RerunLost(Request[JobInfo], frozen=True):
 class ExplainJob(Request[tuple[Explanation, ...]], frozen=True):
     """Explain why tasks of a job wait: which executors each filter of the placement removes."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
 
@@ -333,6 +367,7 @@ class ExplainJob(Request[tuple[Explanation, ...]], frozen=True):
 class JobEvents(Request[EventPage], frozen=True):
     """Return the events of a job after a given one."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     after_revision: Count = 0
@@ -343,6 +378,7 @@ class JobEvents(Request[EventPage], frozen=True):
 class GetJobStory(Request[JobStory], frozen=True):
     """Return the history of all tasks of a job, or of a single one."""
 
+    right = Right(VIEWER, job="id")
     reads = True
     id: Text
     group: Text = ""  #: required with `index`
@@ -353,6 +389,7 @@ class GetJobStory(Request[JobStory], frozen=True):
 
 
 class AddGroup(Request[PoolInfo], frozen=True):
+    right = Right(SUBMITTER, repeats=True, adds=True, uid="uid")
     uid: Count  #: uid of the job
     number: Count  #: consecutive number of the added group, from 1 on
     group: GroupSpec
@@ -362,12 +399,14 @@ class AddGroup(Request[PoolInfo], frozen=True):
 
 
 class CloseGroups(Request[PoolInfo], frozen=True):
+    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     uid: Count
 
 
 class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):
     """Cancel tasks [start, stop) of a group. Return the ranges of them that have ended as canceled."""
 
+    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     uid: Count
     group: Text
     start: Count
@@ -376,6 +415,7 @@ class CancelTasks(Request[tuple[tuple[int, int], ...]], frozen=True):
 
 
 class RenewClient(Request[PoolInfo], frozen=True):
+    right = Right(SUBMITTER, also=(TASK,), repeats=True, uid="uid")
     reads = True
     uid: Count
 
@@ -384,6 +424,7 @@ class RenewClient(Request[PoolInfo], frozen=True):
 
 
 class StartWorkers(Request[None], frozen=True):
+    right = Right(also=(EXECUTOR,), uid="uid")
     uid: Count
     attempt: Count
     group: GroupSpec
@@ -392,6 +433,7 @@ class StartWorkers(Request[None], frozen=True):
 
 
 class StopWorkers(Request[None], frozen=True):
+    right = Right(also=(EXECUTOR,), uid="uid")
     uid: Count
     attempt: Count
     group: Text
@@ -414,19 +456,28 @@ class Holder(Struct, frozen=True, forbid_unknown_fields=True):
     attempt: Count = 0
 
 
+#: an executor may use checkpoints, as it may call FindMember, only for an attempt that is placed on it now
+_CHECKPOINTS = Right(
+    SUBMITTER, also=(EXECUTOR, TASK), repeats=True, unarchives=True, job="holder.job_id", uid="holder.uid"
+)
+
+
 class PutCheckpoint(Request[None], frozen=True):
+    right = _CHECKPOINTS
     holder: Holder
     key: Text
     value: bytes
 
 
 class GetCheckpoint(Request[Checkpoint | None], frozen=True):
+    right = _CHECKPOINTS
     reads = True
     holder: Holder
     key: Text
 
 
 class DeleteCheckpoint(Request[None], frozen=True):
+    right = _CHECKPOINTS
     holder: Holder
     key: Text
 
@@ -434,6 +485,7 @@ class DeleteCheckpoint(Request[None], frozen=True):
 class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
     """Return checkpoints without their values, sorted by key."""
 
+    right = _CHECKPOINTS
     reads = True
     holder: Holder
     prefix: Text = ""
@@ -445,6 +497,7 @@ class ListCheckpoints(Request[tuple[Checkpoint, ...]], frozen=True):
 
 
 class CreateSchedule(Request[ScheduleInfo], frozen=True):
+    right = Right(SUBMITTER, adds=True, schedule="name", spec="spec")
     name: Text
     spec: JobSpec  #: description of the runs; its id is ignored
     cron: Text
@@ -461,6 +514,7 @@ class CreateSchedule(Request[ScheduleInfo], frozen=True):
 class UpdateSchedule(Request[ScheduleInfo], frozen=True):
     """Change a schedule, which keeps its runs. Fields that are None do not change. See `CreateSchedule`."""
 
+    right = Right(SUBMITTER, adds=True, schedule="name")  # its project cannot change
     name: Text
     token: Text
     job: JobSpec | None = None  #: with the default project, it gets that of the schedule
@@ -473,32 +527,38 @@ class UpdateSchedule(Request[ScheduleInfo], frozen=True):
 
 
 class GetSchedule(Request[ScheduleInfo], frozen=True):
+    right = Right(VIEWER, schedule="name")
     reads = True
     name: Text
     times: Count = 0  #: number of next runs whose times are returned
 
 
 class ListSchedules(Request[tuple[ScheduleInfo, ...]], frozen=True):
+    right = Right(VIEWER)
     reads = True
 
 
 class PauseSchedule(Request[ScheduleInfo], frozen=True):
+    right = Right(SUBMITTER, schedule="name")
     name: Text
 
 
 class ResumeSchedule(Request[ScheduleInfo], frozen=True):
+    right = Right(SUBMITTER, schedule="name")
     name: Text
 
 
 class DeleteSchedule(Request[None], frozen=True):
     """Delete a schedule, but not its runs."""
 
+    right = Right(SUBMITTER, schedule="name")
     name: Text
 
 
 class TriggerSchedule(Request[JobInfo], frozen=True):
     """Start a run now, even if another one has not ended."""
 
+    right = Right(SUBMITTER, submits=True, schedule="name")
     name: Text
     token: Text
     token_at_ms: AtMs
@@ -510,6 +570,7 @@ class TriggerSchedule(Request[JobInfo], frozen=True):
 class SetProject(Request[ProjectInfo], frozen=True):
     """Create or change a project. Fields that are None do not change."""
 
+    right = Right(OPERATOR)
     name: Text = DEFAULT_PROJECT
     slots_max: Count | None = None  #: quota; 0: unlimited, as for the next two fields
     tasks_max: Count | None = None
@@ -519,10 +580,12 @@ class SetProject(Request[ProjectInfo], frozen=True):
 
 
 class ListProjects(Request[tuple[ProjectInfo, ...]], frozen=True):
+    right = Right(VIEWER)
     reads = True
 
 
 class DeleteProject(Request[None], frozen=True):
+    right = Right(OPERATOR)
     name: Text
 
 
@@ -530,12 +593,14 @@ class DeleteProject(Request[None], frozen=True):
 
 
 class ListExecutors(Request[tuple[ExecutorInfo, ...]], frozen=True):
+    right = Right(VIEWER)
     reads = True
 
 
 class ReadExecutor(Request[bytes], frozen=True):
     """Relay a call of `executor_reads.REPLIES` to a registered executor. Request and replies are encoded protobuf."""
 
+    right = Right(VIEWER, is_audited=True)  # the right of the relayed method applies, too
     reads = True
     streams = True
     anywhere = True
@@ -547,17 +612,20 @@ class ReadExecutor(Request[bytes], frozen=True):
 class GetResultStore(Request[str], frozen=True):
     """Return the URL of the shared store from which clients may read results; "" if there is none."""
 
+    right = Right(VIEWER)
     reads = True
 
 
 class DrainExecutor(Request[ExecutorInfo], frozen=True):
     """Place no more tasks on the executor with this name, until UndrainExecutor."""
 
+    right = Right(OPERATOR)
     name: Text
     deadline_ms: Millis | None = None  #: time after which running tasks are moved; None: never
 
 
 class UndrainExecutor(Request[ExecutorInfo], frozen=True):
+    right = Right(OPERATOR)
     name: Text
 
 
@@ -567,6 +635,7 @@ class UndrainExecutor(Request[ExecutorInfo], frozen=True):
 class RaftStatus(Request[tuple[MasterInfo, ...]], frozen=True):
     """Return the status of the master that answers or, with `all`, of all masters."""
 
+    right = Right(VIEWER)
     reads = True
     anywhere = True
     all: bool = False
@@ -575,16 +644,20 @@ class RaftStatus(Request[tuple[MasterInfo, ...]], frozen=True):
 class RaftTransfer(Request[MasterInfo], frozen=True):
     """Transfer the leadership to a master, and return it when it is the leader."""
 
+    right = Right(OPERATOR)
     to: Text = ""  #: name or address; "": the follower with the most complete log
 
 
 class FinalizeUpgrade(Request[int], frozen=True):
     """Raise the format of the log to that of the masters' release, if it is lower. Return the format."""
 
+    right = Right(ADMIN)
+
 
 class HoldCluster(Request[None], frozen=True):
     """Begin or extend a hold. ClusterStatus shows which executors have not confirmed it yet."""
 
+    right = Right(OPERATOR)
     duration_ms: Annotated[Millis, Meta(ge=HOLD_MS_MIN, le=HOLD_MS_MAX)]
     new_masters: Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta(max_length=16)] = ()
 
@@ -592,20 +665,24 @@ class HoldCluster(Request[None], frozen=True):
 class RaftSnapshot(Request[int], frozen=True):
     """Let the master that answers write a snapshot and compact its log. Return the last index in the snapshot."""
 
+    right = Right(ADMIN)
     anywhere = True
 
 
 class ClusterStatus(Request[ClusterInfo], frozen=True):
+    right = Right(VIEWER)
     reads = True
 
 
 class GetOverview(Request[Overview], frozen=True):
+    right = Right(VIEWER)
     reads = True
 
 
 class GetStatus(Request[ClusterOverview], frozen=True):
     """Return the masters and the overview of the leader or, without one, that of the master that answers."""
 
+    right = Right(VIEWER)
     reads = True
     anywhere = True
 
@@ -613,6 +690,7 @@ class GetStatus(Request[ClusterOverview], frozen=True):
 class WatchEvents(Request[EventBatch], frozen=True):
     """Stream the events of the cluster. The first batch comes at once, and another one when the leader changes."""
 
+    right = Right(VIEWER)
     reads = True
     streams = True
     anywhere = True
@@ -624,6 +702,7 @@ class WatchEvents(Request[EventBatch], frozen=True):
 class BackupCluster(Request[bytes], frozen=True):
     """Return the parts of a backup file with the state of the leader, after a barrier."""
 
+    right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
     state_only: bool = False  #: without the archive and the large checkpoints
@@ -633,6 +712,7 @@ class BackupCluster(Request[bytes], frozen=True):
 class MoveMetadata(Request[MoveInfo], frozen=True):
     """Begin to move archived jobs and checkpoints, or return the progress of that. Repeat it until it is done."""
 
+    right = Right(ADMIN)
     to: Text  #: "masters", or the URL of a database
 
 
@@ -640,6 +720,7 @@ class MoveMetadata(Request[MoveInfo], frozen=True):
 
 
 class InspectMaster(Request[HostInfo], frozen=True):
+    right = Right(VIEWER)
     reads = True
     anywhere = True
     address: Text = ""  #: "": the master that answers
@@ -648,6 +729,7 @@ class InspectMaster(Request[HostInfo], frozen=True):
 class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
     """Ask the next HOSTS_PER_PAGE executors that are alive in the state of the master that answers."""
 
+    right = Right(VIEWER)
     reads = True
     anywhere = True
     after: Text = ""  #: the last name of the previous page
@@ -656,6 +738,7 @@ class InspectExecutors(Request[tuple[HostInfo, ...]], frozen=True):
 class ReportMaster(Request[HostInfo], frozen=True):
     """Like InspectMaster, with its settings and its log."""
 
+    right = Right(ADMIN, is_audited=True)
     reads = True
     anywhere = True
     address: Text = ""
@@ -664,6 +747,7 @@ class ReportMaster(Request[HostInfo], frozen=True):
 class ReportExecutor(Request[HostInfo], frozen=True):
     """Ask one executor, also for its settings and its log."""
 
+    right = Right(ADMIN, is_audited=True)
     reads = True
     anywhere = True
     name: Text
@@ -673,6 +757,7 @@ class ReportExecutor(Request[HostInfo], frozen=True):
 
 
 class GetCaller(Request[Principal], frozen=True):
+    right = Right(VIEWER, also=(EXECUTOR, METRICS, JOIN))
     reads = True
     anywhere = True
 
@@ -680,6 +765,7 @@ class GetCaller(Request[Principal], frozen=True):
 class CreateToken(Request[TokenInfo], frozen=True):
     """Accept a token that the client has drawn, so that the request can be repeated."""
 
+    right = Right(ADMIN)
     id: TokenId
     digest: Digest
     name: Text
@@ -689,16 +775,19 @@ class CreateToken(Request[TokenInfo], frozen=True):
 
 
 class ListTokens(Request[tuple[TokenInfo, ...]], frozen=True):
+    right = Right(ADMIN)
     reads = True
 
 
 class RevokeToken(Request[TokenInfo], frozen=True):
+    right = Right(ADMIN)
     id: TokenId
 
 
 class RevokeCertificates(Request[int], frozen=True):
     """Return the number of the revocation, which later certificates of the name must have."""
 
+    right = Right(ADMIN)
     name: Text
 
 
@@ -706,6 +795,7 @@ class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
     """Sign the key of an executor that has a join token or a certificate, or of any executor while joining is open.
     Return the trusted CAs and the certificate, as PEM."""
 
+    right = Right(also=(EXECUTOR, JOIN), joins=True)
     name: Text  #: "": that of the caller
     host: Text
     public_key: Annotated[bytes, Meta(max_length=256)]  #: DER
@@ -714,6 +804,7 @@ class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
 class GetAuthority(Request[str], frozen=True):
     """Return the SHA-256 of the CA of the masters in hexadecimal, which new tokens end with; "" without TLS."""
 
+    right = Right(ADMIN)
     reads = True
     for_executor: bool = False  #: whether to fail if the masters cannot sign the certificate of an executor
 
@@ -727,6 +818,7 @@ class Admission(Struct, frozen=True):
 class AdmitMaster(Request[Admission], frozen=True):
     """Give the CA of a new cluster to one of the configured peers, while joining is open."""
 
+    right = Right(joins=True, is_audited=True)
     anywhere = True
     address: Text  #: advertise address of the peer
     secret: Digest  #: random; a repeated request has the same
@@ -734,6 +826,8 @@ class AdmitMaster(Request[Admission], frozen=True):
 
 class CloseJoining(Request[None], frozen=True):
     """Require a token from all executors that join from now on."""
+
+    right = Right(ADMIN)
 
 
 class AuditPart(Struct, frozen=True):
@@ -744,6 +838,7 @@ class AuditPart(Struct, frozen=True):
 class ReadAudit(Request[AuditPart], frozen=True):
     """Return the audit log of one master, from some time before `since_ms` on."""
 
+    right = Right(ADMIN, is_audited=True)
     reads = True
     streams = True
     anywhere = True
@@ -754,6 +849,7 @@ class ReadAudit(Request[AuditPart], frozen=True):
 class GetTicket(Request[bytes], frozen=True):
     """Return a ticket for the results and logs of a job on one executor; b"" if the leader has no key of it."""
 
+    right = Right(VIEWER, is_audited=True, uid="uid")
     reads = True
     uid: Count
     executor: Text  #: its uid
@@ -762,6 +858,7 @@ class GetTicket(Request[bytes], frozen=True):
 class FindMember(Request[tuple[str, bytes]], frozen=True):
     """Return the address of the executor of a member, and a ticket with which `holder` can call it."""
 
+    right = Right(also=(EXECUTOR,), uid="holder.uid")
     reads = True
     holder: Holder
     group: Text
@@ -780,6 +877,7 @@ class FoundOutputs(Struct, frozen=True):
 class FindOutputs(Request[FoundOutputs], frozen=True):
     """Find the output files of a group, which the tasks of a placement have as inputs."""
 
+    right = Right(also=(EXECUTOR,), uid="uid")  # only for a placement on that executor
     reads = True
     uid: Count
     group: Text
@@ -793,15 +891,18 @@ class FindOutputs(Request[FoundOutputs], frozen=True):
 
 
 class PutSecret(Request[SecretInfo], frozen=True):
+    right = Right(ADMIN)
     name: Text  #: PROJECT/NAME
     value: str
 
 
 class ListSecrets(Request[tuple[SecretInfo, ...]], frozen=True):
+    right = Right(ADMIN)
     reads = True
 
 
 class DeleteSecret(Request[None], frozen=True):
+    right = Right(ADMIN)
     name: Text
 
 
@@ -811,6 +912,7 @@ class DeleteSecret(Request[None], frozen=True):
 class KeepBlobs(Request[Kept], frozen=True):
     """Let a lease keep blobs, and bring them to two machines. Repeat it until they are safe."""
 
+    right = Right(SUBMITTER, repeats=True, project="project")
     lease: Name  #: drawn by the client
     project: Name
     blobs: Blobs
@@ -823,12 +925,14 @@ class RenewLeases(Request[tuple[str, ...]], frozen=True):
     """Renew and end leases of blobs. Return those that the leader does not know. Without any, it raises
     FailedPrecondition unless all masters and executors have stores."""
 
+    right = Right(SUBMITTER, also=(TASK,))
     reads = True
     renew: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
     end: Annotated[tuple[Name, ...], Meta(max_length=BLOBS_PER_REQUEST)] = ()
 
 
 class FindBlobs(Request[Sources], frozen=True):
+    right = Right(SUBMITTER, also=(EXECUTOR,), project="project")
     reads = True
     project: Name
     blobs: Blobs
@@ -838,6 +942,7 @@ class FindBlobs(Request[Sources], frozen=True):
 class RefusePlacement(Request[bool], frozen=True):
     """Tell the leader that an executor has no room for what tasks need. Return whether they can run elsewhere."""
 
+    right = Right(also=(EXECUTOR,))
     reads = True
     placement: Count
 
@@ -845,6 +950,7 @@ class RefusePlacement(Request[bool], frozen=True):
 class ReportBlobs(Request[Orders], frozen=True):
     """Tell the leader what has changed in a store since the last report."""
 
+    right = Right(also=(EXECUTOR,))
     reads = True
     holder: Text
     series: Name  #: drawn for the first report, which begins with an empty store
@@ -859,6 +965,9 @@ class ReportBlobs(Request[Orders], frozen=True):
 class HolderRequest(Request[Reply], frozen=True):
     """Base class of the methods that executors serve, too. A master relays reads and writes for other holders."""
 
+    #: who may call the method on an executor, where a ticket makes its owner a viewer of one project
+    ticket_right: ClassVar[Right] = MASTERS_ONLY
+    right = MASTERS_ONLY
     anywhere = True
     holder: Text
     project: Name
@@ -867,12 +976,16 @@ class HolderRequest(Request[Reply], frozen=True):
 class WriteBlobs(HolderRequest[int], frozen=True):
     """Continue blobs that the holder expects. Return how many bytes of the last one it has."""
 
+    right = Right(SUBMITTER, repeats=True, project="project")
+    ticket_right = Right(VIEWER, project="project")
     parts: Annotated[tuple[Part, ...], Meta(max_length=BLOBS_PER_REQUEST)]
 
 
 class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
     """Return the next PART_BYTES of the blobs, from `offset` in the first one on."""
 
+    right = Right(SUBMITTER, also=(EXECUTOR,), is_audited=True, project="project")
+    ticket_right = Right(VIEWER, project="project")
     reads = True
     blobs: Blobs
     offset: Offset = 0
@@ -882,12 +995,14 @@ class ReadBlobs(HolderRequest[tuple[Part, ...]], frozen=True):
 class ExpectBlobs(HolderRequest[None], frozen=True):
     """Accept blobs that a client is going to write, if there is room for them."""
 
+    right = MASTERS_ONLY
     blobs: Blobs
 
 
 class CopyBlobs(HolderRequest[None], frozen=True):
     """Fetch blobs from other holders, or copy one from a result. Return when the leader knows that."""
 
+    right = MASTERS_ONLY
     blobs: Blobs
     source: Route | None = None
     result: ResultFile | None = None
@@ -897,11 +1012,13 @@ class CopyBlobs(HolderRequest[None], frozen=True):
 
 
 class WriteSecretKey(Request[None], frozen=True):
+    right = MASTERS_ONLY
     anywhere = True
     key: Digest
 
 
 class ReadSecretKey(Request[bytes | None], frozen=True):
+    right = MASTERS_ONLY
     reads = True
     anywhere = True
     id: Annotated[str, Meta(pattern="^[0-9a-f]{16}$", max_length=16)]
@@ -910,6 +1027,7 @@ class ReadSecretKey(Request[bytes | None], frozen=True):
 class Authenticate(Request[Principal], frozen=True):
     """Return the principal of a token that a follower does not know."""
 
+    right = MASTERS_ONLY
     reads = True
     token: Text
 
@@ -917,6 +1035,7 @@ class Authenticate(Request[Principal], frozen=True):
 class ShareToken(Request[None], frozen=True):
     """Let all masters accept the token in the data directory of one of them."""
 
+    right = MASTERS_ONLY
     id: TokenId
     digest: Digest
 
@@ -924,6 +1043,7 @@ class ShareToken(Request[None], frozen=True):
 class ReadArchive(Request[bytes], frozen=True):
     """Return the next changes in the archive of the master that answers: the parts of an encoded `ArchiveReply`."""
 
+    right = MASTERS_ONLY
     reads = True
     streams = True
     anywhere = True
@@ -934,6 +1054,7 @@ class ReadArchive(Request[bytes], frozen=True):
 class WriteValue(Request[None], frozen=True):
     """Store the value of a large checkpoint durably."""
 
+    right = MASTERS_ONLY
     anywhere = True
     cluster_id: Text
     name: Text
@@ -941,6 +1062,7 @@ class WriteValue(Request[None], frozen=True):
 
 
 class ReadValue(Request[bytes | None], frozen=True):
+    right = MASTERS_ONLY
     reads = True
     anywhere = True
     cluster_id: Text

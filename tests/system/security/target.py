@@ -12,7 +12,6 @@ from tests.support.principals import named
 from tests.system.security import probe
 from tiflow.rpc import api
 from tiflow.security import certificates
-from tiflow.security.rights import RIGHTS, Right
 from tiflow.security.tls import Tls, open_channel
 
 STEP_S_MAX = 0.02 * SLOWDOWN
@@ -38,7 +37,8 @@ class Target:
     def send(self, path: str, *messages: bytes, to: str = "") -> str:
         """Call a method of any kind, by default on the leader. Return the error, or "accepted". Methods that
         are not for users are called with the certificate of a master."""
-        is_user = bool(RIGHTS.get(path.rpartition("/")[2], Right()).role)
+        kind = api.METHODS.get(path.rpartition("/")[2])
+        is_user = kind is not None and bool(kind.right.role)
         try:
             list(self._channels[to or self.leader, is_user].stream_stream(path)(iter(messages), timeout=TIMEOUT_S))
         except grpc.RpcError as error:

@@ -32,7 +32,8 @@ SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.s
 PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
 }
-#: Written independently of the table, so that a slip in it fails. Each role also has the methods of those before it.
+#: Written independently of the rights in the code, so that a slip there fails.
+#: Each role also has the methods of the roles before it.
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
@@ -104,8 +105,16 @@ def callers() -> Iterator[Callers]:
         yield callers
 
 
-def test_each_method_has_a_row():
-    assert PATHS.keys() <= RIGHTS.keys()
+def test_each_protobuf_method_has_a_row():
+    assert PATHS.keys() - api.METHODS.keys() <= RIGHTS.keys()
+
+
+@pytest.mark.parametrize("base", [api.Request[None], api.HolderRequest[None], api.GetCaller])
+def test_a_request_class_without_its_own_right_cannot_be_defined(base: Any):
+    with pytest.raises(TypeError, match="Forgotten: must declare who may call it"):
+
+        class Forgotten(base, frozen=True):
+            pass
 
 
 def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):

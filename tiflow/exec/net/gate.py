@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import Any
 
 from tiflow.errors import PermissionDenied, Unauthenticated, Unavailable
+from tiflow.rpc import api
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.executor_calls import EXPECTED_UID, TICKET
 from tiflow.rpc.server import Connections, Uploads
@@ -83,7 +84,8 @@ class Gate:
 
     async def _read(self, method: str, context: Any, ticket: Ticket) -> Any:
         """Return the request, if the ticket allows it."""
-        right = rights.check(_MEMBER if ticket.member else _READER, method)
+        right = _ticket_right(method)
+        rights.check(_MEMBER if ticket.member else _READER, method, right)
         request = await self._uploads[bool(ticket.member)].read(context)
         if right.uid and attrgetter(right.uid)(request) != ticket.job_uid:
             raise PermissionDenied(f"{method}: the ticket is for another job")
@@ -100,3 +102,12 @@ class Gate:
         for scope, ticket in self._following.items():
             if not (self._is_valid(ticket) or scope.expired()):
                 scope.reschedule(0)
+
+
+def _ticket_right(method: str) -> rights.Right:
+    """Return who may call a method with a ticket. Raises PermissionDenied if the method has no right."""
+    service, _, name = method.partition("/")
+    kind = api.METHODS.get(name)
+    if service == "Store" and kind is not None and issubclass(kind, api.HolderRequest):
+        return kind.ticket_right
+    return rights.right_of(method)

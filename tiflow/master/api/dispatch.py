@@ -71,8 +71,8 @@ log = structlog.get_logger()
 
 
 class Api:
-    """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
-    case: `cancel_job(request, caller)`."""
+    """Checks each request against the right of its class, and dispatches it to the service method with its name in
+    lower case: `cancel_job(request, caller)`."""
 
     subscribe: Subscribe
 
@@ -125,12 +125,12 @@ class Api:
         if caller.accepts_stale:
             reads_stale.set(kind in STALE_READS)
         try:
-            right = rights.check(principal, kind.__name__)
+            rights.check(principal, kind.__name__, kind.right)
             check_request_size(kind, data)
             if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
                 return None
             allowance = self.limits.of(principal)
-            if turn := allowance.enter(len(data), submits=right.submits):
+            if turn := allowance.enter(len(data), submits=kind.right.submits):
                 await turn
                 try:
                     self._gate.authenticator.check(principal)  # it may have been revoked while it waited
@@ -155,7 +155,7 @@ class Api:
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
-        right, reply = rights.RIGHTS[kind.__name__], None
+        right, reply = kind.right, None
         about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
         try:
             if type(request) is ReadExecutor:

@@ -1,4 +1,4 @@
-"""Checks the object of a request, which the table of rights names, against the caller."""
+"""Checks the object of a request, which its right names, against the caller."""
 
 from contextlib import suppress
 from functools import cache
@@ -71,7 +71,9 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
 async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
     """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
     uid = _relayed_uid(request)
-    right = rights.check(principal, f"Executor/{request.method}")
+    method = f"Executor/{request.method}"
+    right = rights.right_of(method)
+    rights.check(principal, method, right)
     if right.uid and principal.projects:
         principal.check_sees((await find_job(reader, "", uid)).spec.project, f"the job with uid {uid}")
 
@@ -115,7 +117,7 @@ def _relayed_uid(request: api.ReadExecutor) -> int:
         message = getattr(pb, kind).FromString(request.request)
     except DecodeError as error:
         raise InvalidArgument(f"request: cannot be parsed ({error})") from None
-    return int(field(message, rights.RIGHTS[f"Executor/{request.method}"].uid, 0))
+    return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
 
 
 async def find_job(reader: StateReader, id: str, uid: int) -> Job:

@@ -10,6 +10,7 @@ from msgspec import msgpack
 from tiflow.errors import FailedPrecondition, PermissionDenied, Throttled, Unauthenticated
 from tiflow.master.auth.audit import AuditLog
 from tiflow.master.auth.authentication import Authenticator, EndedToken
+from tiflow.rpc.api import METHODS
 from tiflow.rpc.server import AUTHORIZATION, FORWARDED, ON_BEHALF, STALE, USER, Connections, host_of, printable
 from tiflow.security import rights, tokens
 from tiflow.security.local_key import MARK
@@ -61,7 +62,7 @@ class GrpcGate:
                 self.authenticator.remember(header, principal)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)
-            elif self._tls and method in rights.RIGHTS and rights.RIGHTS[method].joins:
+            elif self._tls and method in METHODS and METHODS[method].right.joins:
                 if not self.is_joining_open():
                     raise Unauthenticated("joining without a token is closed")
                 principal = STRANGER
@@ -83,7 +84,7 @@ class GrpcGate:
         """Guard a call of Raft or a session; see `GuardedServer`."""
         caller = await self.caller(method, context)
         try:
-            rights.check(caller.principal, method)
+            rights.check(caller.principal, method, rights.right_of(method))
             async with self.authenticator.while_valid(caller.principal):
                 yield
         except PermissionDenied as error:

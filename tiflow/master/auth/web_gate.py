@@ -47,7 +47,9 @@ class WebGate:
             connected = self._connections.by_proof(certificates) if certificates and not token else None
             principal = connected or STRANGER  # for the audit log, if the certificate is revoked
             principal = await self._authenticator.authenticate(token, connected, peer)
-            right, scope[CALLER] = rights.check(principal, row), Caller(principal, peer)
+            right = rights.right_of(row)
+            rights.check(principal, row, right)
+            scope[CALLER] = Caller(principal, peer)
             if right.job and principal.kind not in (MASTER, UNVERIFIED):  # other routes are limited by their calls
                 allowance, size_bytes = self._limits.of(principal), _body_bytes(scope)
                 if turn := allowance.enter(size_bytes, submits=False):
