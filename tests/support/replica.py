@@ -12,7 +12,7 @@ from tiflow.sched.apply.machine import Machine
 
 def lone_replica(machine: Machine, raft: Any = None, proposer: Any = None, config: Any = None) -> Replica:
     """Return the replica of a single master, which trusts its clock and calls nobody."""
-    config = config or MasterConfig()
+    config = config or MasterConfig(advertise_addr="m1:1")
     clocks = Mock(is_trusted=lambda: True, offsets_ms=dict)
     members = (Member("m1", config.advertise_addr),)
     return Replica(config, "m1", members, raft or Mock(), machine, proposer or Mock(), clocks, Mock())

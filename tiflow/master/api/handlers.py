@@ -142,6 +142,7 @@ class Services:
             api.GetStatus: self.status.get_status,
             api.WatchEvents: self.events.watch_events,
             api.MoveMetadata: self.storage.move_metadata,
+            api.BackupCluster: self.storage.backup_cluster,
             api.ReadArchive: self.storage.read_archive,
             api.WriteValue: self.storage.write_value,
             api.ReadValue: self.storage.read_value,

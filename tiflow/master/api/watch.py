@@ -75,22 +75,22 @@ class Watch:
 
     async def _begin(self) -> None:
         """Wait until the state is no older than the request."""
-        reader = self._context
-        start, job = reader.begin_read(), reader.state.job_of(self._uid)
+        context = self._context
+        start, job = context.begin_read(), context.state.job_of(self._uid)
         if (
             job is not None
             and not (job.spec.is_pool or job.spec.framework)
-            and reader.self._context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
+            and context.proposer.wall_ms() - job.submitted_at_ms < NEW_JOB_MS
         ):
-            await reader.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
+            await context.leader.watchers.until(self._uid, self._has_results, NEW_JOB_MS / 1_000)
         if not self._uncommitted:
-            await reader.read(start)
+            await context.read(start)
 
     async def _find(self) -> tuple[State, Job]:
-        reader = self._context
-        _ = reader.leader
-        state, job = self._archived or await reader.find(reader.state, self._request.id, self._uid)
-        self._archived = (state, job) if state is not reader.state else None
+        context = self._context
+        _ = context.leader
+        state, job = self._archived or await context.find(context.state, self._request.id, self._uid)
+        self._archived = (state, job) if state is not context.state else None
         self._uid = job.uid
         return state, job
 
@@ -113,15 +113,15 @@ class Watch:
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait until the next update is due."""
-        reader = self._context
+        context = self._context
         if self._request.rows_only:
-            if self._uid in reader.state.of_job and not self._request.uncommitted:
+            if self._uid in context.state.of_job and not self._request.uncommitted:
                 await asyncio.sleep(ROWS_INTERVAL_S)
-            await reader.leader.watchers.until(self._uid, self._has_results, PLACED_INTERVAL_S)
+            await context.leader.watchers.until(self._uid, self._has_results, PLACED_INTERVAL_S)
         else:
-            await reader.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
+            await context.leader.watchers.until(self._uid, self._is_urgent, UPDATE_INTERVAL_S)
         keepalive_in_s = self._sent_s + KEEPALIVE_S + TIMER_STEP_S - loop.time()
-        await reader.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
+        await context.leader.watchers.until(self._uid, self._has_changed, keepalive_in_s)
 
     def _is_urgent(self) -> bool:
         job = self._context.state.job_of(self._uid)

@@ -114,12 +114,12 @@ class RequestRouter:
         if caller.accepts_stale:
             reads_stale.set(kind in STALE_READS)
         try:
-            right = rights.check(principal, kind.__name__)
+            rights.check(principal, kind.__name__, kind.right)
             check_request_size(kind, data)
             if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
                 return None
             allowance = self.limits.of(principal)
-            if turn := allowance.enter(len(data), submits=right.submits):
+            if turn := allowance.enter(len(data), submits=kind.right.submits):
                 await turn
                 try:
                     self._gate.authenticator.check(principal)  # it may have been revoked while it waited
@@ -144,7 +144,7 @@ class RequestRouter:
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
-        right, reply = rights.RIGHTS[kind.__name__], None
+        right, reply = kind.right, None
         about = subject_of(self._context.state, right, request) if right.is_audited or not kind.reads else None
         try:
             if type(request) is ReadExecutor:
