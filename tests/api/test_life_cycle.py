@@ -80,7 +80,7 @@ def test_a_job_with_too_many_failures_fails_and_its_other_tasks_are_canceled(clu
     info = job.wait(timeout_s=60)
 
     assert (info.state, info.failed, info.canceled) == ("Failed", 1, 99)
-    assert info.error == "1 tasks failed (max-failures = 1): exit code 1"
+    assert info.error == "1 task failed (max-failures = 1): exit code 1"
 
 
 def test_a_job_has_a_budget_of_retries(cluster: Cluster):

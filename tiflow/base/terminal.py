@@ -1,12 +1,5 @@
 """Formats sizes and durations for people."""
 
-import re
-
-
-def singular(message: str) -> str:
-    """Mend the "1 tasks" of an event. Its text is replicated, so all releases must write the same."""
-    return re.sub(r"^1 tasks( have)?", lambda one: "1 task has" if one[1] else "1 task", message)
-
 
 def size(number: int) -> str:
     """Format a number of bytes: `512 B`, `1.5 MiB`."""

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from tiflow.spec.model import Millis
-from tiflow.spec.views import ClusterInfo, HoldInfo, MasterInfo, MetadataInfo
+from tiflow.spec.views import ClusterInfo, Explanation, HoldInfo, MasterInfo, MetadataInfo
 
 
 class Problem(Struct, frozen=True):
@@ -17,6 +17,7 @@ class Problem(Struct, frozen=True):
     reason: str  #: details
     #: end of a failed job or gone executor; submission or newest step of another job; time of the run
     at_ms: Millis | None = None
+    explanation: Explanation | None = None  #: of a waiting job: `reason` as data
 
 
 class Throughput(Struct, frozen=True):

@@ -77,6 +77,39 @@ class FollowUpInfo(Struct, frozen=True):
     reason: str = ""  #: why it has not finished: its latest error, and what it waits for
 
 
+class Filter(Struct, frozen=True):
+    """A condition that an executor has to meet to run a task."""
+
+    name: str  #: connected, drain, selector, capacity, slots, resource, max-per-executor or lost
+    wants: str  #: required value, as in a job file, for example "gpu=1"
+    removes: int  #: executors that do not meet this condition
+    leaves: int  #: executors that meet this condition and all previous ones
+
+
+class Explanation(Struct, frozen=True):
+    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running job master waits for."""
+
+    group: str  #: name of the group
+    waiting: int  #: waiting tasks
+    total: int  #: all tasks of the group
+    held: str  #: reason that does not depend on executors, for example a paused job; "" if there is none
+    executors: int  #: executors that are alive
+    filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
+    candidates: int  #: executors that could run a task now
+    summary: str  #: the reasons in one sentence
+    #: paused, dependency, quota, backoff, secret, step (of a durable job) or job-master, if `held` is set; otherwise
+    #: executors if none can run a task now, or placement if the tasks are about to be placed
+    cause: str = ""
+    reason: str = ""  #: the main reason, without the group and the number of its tasks
+    waits_for: str = ""  #: what is missing, in a few words, for example "a free slot"
+    signal: str = ""  #: name of the signal for which a durable job waits; "" if it waits for something else
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether the tasks wait for a step of their durable job, and so need no executor yet."""
+        return self.cause == "step"
+
+
 class JobInfo(Struct, frozen=True):
     """The state and the progress of a job."""
 
@@ -100,6 +133,7 @@ class JobInfo(Struct, frozen=True):
     data_bytes: int | None = None  #: size of its large values, items and files; only from `Client.get`
     follow_up: FollowUpInfo | None = None  #: what `on_failure` or `on_success` has started; only from `Client.get`
     parent: str = ""  #: id of the durable job of which this job is a step; only from `Client.get`
+    explanations: tuple[Explanation, ...] = ()  #: why tasks wait, as data; `waiting` has their summaries
 
     @property
     def durable(self) -> bool:
@@ -212,29 +246,6 @@ class PoolInfo(Struct, frozen=True):
     preparing: tuple[str, ...] = ()  #: what executors do before calls can start
 
 
-class Filter(Struct, frozen=True):
-    """A condition that an executor has to meet to run a task."""
-
-    name: str  #: connected, drain, selector, capacity, slots, resource, max-per-executor or lost
-    wants: str  #: required value, as in a job file, for example "gpu=1"
-    removes: int  #: executors that do not meet this condition
-    leaves: int  #: executors that meet this condition and all previous ones
-
-
-class Explanation(Struct, frozen=True):
-    """The reasons why tasks of a group wait. If `waiting` is 0, it is what a running job master waits for."""
-
-    group: str  #: name of the group
-    waiting: int  #: waiting tasks
-    total: int  #: all tasks of the group
-    held: str  #: reason that does not depend on executors, for example a paused job; "" if there is none
-    executors: int  #: executors that are alive
-    filters: tuple[Filter, ...]  #: conditions for executors, in the order in which they are applied
-    candidates: int  #: executors that could run a task now
-    summary: str  #: the reasons in one sentence
-    awaits_step: bool = False  #: whether they wait for a step of their durable job, and so need no executor yet
-
-
 class ProjectInfo(Struct, frozen=True):
     """The quotas of a project and their usage. A quota of tasks or jobs of 0 means unlimited."""
 
@@ -283,6 +294,7 @@ class ScheduleInfo(Struct, frozen=True):
     function: str = ""  #: MODULE:FUNCTION of a deployed job; "" for other schedules
     on_failure: str = ""  #: what follows a run that has failed: "URL", "command" or "job"; "": nothing
     on_success: str = ""  #: the same for a run that has finished
+    outcome: str = ""  #: what happened at `last_at_ms`: started, missed, skipped, failed or rejected
 
 
 class Deployment(Struct, frozen=True):

@@ -393,6 +393,19 @@ def test_the_explanation_of_waiting_tasks_lists_the_effect_of_each_filter(cluste
         ("resource", "gpu=1 free", 1, 0),
     ]
     assert (last.executors, last.candidates, last.waiting, last.total) == (13, 0, 3, 5)
+    assert (last.cause, last.waits_for) == ("executors", "gpu=1 free")
+
+
+def test_an_explanation_has_short_forms_that_name_a_need_that_no_executor_meets(cluster):
+    job = cluster.submit(resources={"gpu": 1})
+    assert reason(cluster, job).waits_for == "an executor"
+    cluster.register("a")
+    cluster.register("b")
+    cluster.apply(DrainExecutor("b"))
+
+    found = reason(cluster, job)
+
+    assert (found.reason, found.waits_for) == ("needs gpu=1: 0 of 2 executors have it", "an executor with gpu=1")
 
 
 def test_the_explanation_includes_executors_without_a_session(cluster):

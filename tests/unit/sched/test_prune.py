@@ -240,7 +240,7 @@ class TestHistory:
         assert [(event.kind, event.message) for event in events] == [
             ("submitted", "10 tasks"),
             ("started", ""),
-            ("failures", "1 tasks have failed; last error: error 0"),
+            ("failures", "1 task has failed; last error: error 0"),
             ("failures", "2 tasks have failed; last error: error 1"),
             ("failures", "4 tasks have failed; last error: error 3"),
             ("canceling", ""),
@@ -248,6 +248,7 @@ class TestHistory:
         ]
         assert [event.revision for event in events] == sorted({event.revision for event in events})
         assert {event.at_ms for event in events} == {START_MS}
+        assert (events[-1].state, events[-1].failed, events[-1].canceled) == ("Canceled", 7, 3)
 
     def test_old_events_are_dropped_and_counted(self, cluster: Cluster):
         job = cluster.submit("j")
@@ -279,6 +280,13 @@ class TestRestore:
         again = Machine()
         again.restore(b"".join(cluster.machine.snapshot()))
         assert again.state.restored_from == "lost"
+
+    def test_a_job_that_is_submitted_after_a_restore_is_not_called_restored(self, cluster: Cluster):
+        cluster.apply(self.command())
+        cluster.apply(self.command(spec=self.SPEC, token="t"))
+        cluster.machine.restore(b"".join(cluster.machine.snapshot()))
+        job = cluster.submit("new")
+        assert [(event.kind, event.tasks) for event in cluster.state.events[job.uid].events] == [("submitted", 1)]
 
     def test_groups_with_dependencies_are_held_again(self, cluster: Cluster):
         last = GroupSpec("last", Command(("true",)), after=(After("g"),), resources={"gpu": 2})

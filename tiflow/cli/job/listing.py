@@ -102,8 +102,7 @@ def _waits_for(job: "JobInfo") -> str:
     if not job.waiting:  # one request explains only some jobs
         may_wait = not job.ended if given().is_stale else job.state == "Created"
         return "unknown" if may_wait and job.total else "-"
-    reason = job.waiting[0]
     if is_wide():
-        return reason
-    reason = short_reason(reason)
+        return job.waiting[0]
+    reason = short_reason(job)
     return reason if len(reason) <= REASON_CHARS else f"{reason[: REASON_CHARS - 1]}…"

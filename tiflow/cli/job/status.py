@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tiflow.base.terminal import singular
 from tiflow.cli.command import command
 from tiflow.cli.connection import connect
 from tiflow.cli.names import JOB
@@ -62,7 +61,7 @@ def events(job_ids: tuple[str, ...]) -> int:
 
 
 def _show_events(job_id: str, found: "Sequence[JobEvent]") -> None:
-    rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", singular(one.message)) for one in found]
+    rows = [(local_time(one.at_ms), one.revision, one.kind, one.by or "-", one.message) for one in found]
     print_table(("TIME", "REVISION", "EVENT", "BY", "MESSAGE"), rows)
 
 

@@ -1,6 +1,5 @@
 """Commands that send a job file to the cluster."""
 
-import re
 from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo
 
 SHOWN_RESULTS = 10
-_STARTS = r"\1, so the first task would start at once"
+
 project_option = click.option(
     "--project", default="", type=PROJECT, metavar="NAME", help="Default: that of the job file, context or token."
 )
@@ -203,8 +202,12 @@ def _show_check(info: "JobInfo") -> None:
     if not print_data(info):
         tasks = "" if info.long_running else f" with {info.total} task{'s' * (info.total != 1)}"
         echo(f"would submit job {info.id}{tasks} to project {info.project}")
-        for reason in info.waiting:
-            echo(re.sub(r"\d+ of \d+ tasks wait: (.*); they are about to be placed", _STARTS, reason))
+        for one in info.explanations:
+            if one.cause == "placement":
+                room = f"{one.candidates} of {one.executors} executors have room"
+                echo(f"{one.group}: {room}, so the first task would start at once")
+            else:
+                echo(one.summary)
 
 
 def follow_job(handle: "JobHandle", *, long_running: bool = False) -> "JobInfo":

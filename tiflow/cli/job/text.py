@@ -1,6 +1,5 @@
 """Text that several job commands print."""
 
-import re
 from typing import TYPE_CHECKING
 
 from tiflow.cli.output import span
@@ -13,18 +12,6 @@ if TYPE_CHECKING:
     from tiflow.spec.views import JobInfo, TaskInfo
 
 CELL_CHARS = 80
-#: short forms of the sentences of `sched.explain`; the first one that matches is used
-_REASONS = (
-    (r"needs ([^;]+): 0 of \d+ executors have it", r"an executor with \1"),
-    (r"no executor is alive", "an executor"),
-    (r"have no free slot", "a free slot"),
-    (r"have no ([^;]+) free", r"free \1"),
-    (r"reached its quota of (\d+) slots", r"project quota (\1 slots)"),
-    (r"the next retry is due", "the next retry"),
-    (r"about to be placed", "placement"),
-    (r"for step \d+[^:]*: (.+), at ", r"\1"),
-    (r"tasks wait: (.+)", r"\1"),
-)
 
 
 def verdict(info: "JobInfo") -> str:
@@ -48,9 +35,10 @@ def percent(job: "JobInfo") -> str:
     return f"{100 * job.succeeded // total}%" if total else "-"
 
 
-def short_reason(reason: str) -> str:
-    """Return what tasks wait for."""
-    return next((found.expand(short) for pattern, short in _REASONS if (found := re.search(pattern, reason))), reason)
+def short_reason(job: "JobInfo") -> str:
+    """Return in a few words what the tasks of a job wait for."""
+    reasons = [one.waits_for for one in job.explanations] or job.waiting
+    return "; ".join(reasons).partition("\n")[0]
 
 
 def took(info: "JobInfo") -> str:

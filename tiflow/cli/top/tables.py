@@ -80,13 +80,13 @@ def _natural(name: str) -> list[Any]:
 
 def wait_style(job: JobInfo) -> Style:
     """A durable job that only waits for its steps is healthy."""
-    return "dim" if job.waiting and job.waiting[0].startswith("waits for ") else "warn"
+    return "dim" if job.explanations and job.explanations[0].awaits_step else "warn"
 
 
 def _job_note(job: JobInfo) -> Line:
     if job.error or job.ended:
         return [Span(job.error, "bad")]
-    return [Span("; ".join(map(short_reason, job.waiting)), wait_style(job))]
+    return [Span(short_reason(job), wait_style(job))]
 
 
 def _executor_note(one: ExecutorInfo) -> Line:

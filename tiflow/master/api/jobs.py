@@ -127,8 +127,9 @@ class Service(StateReader):
         state = with_job(await self.read(), command)
         job = state.jobs[command.spec.id]
         reasons = explain(state, job.uid, command.token_at_ms, self.leader.placing.targets(), lambda uid, group: 0)
-        waiting = [reason.summary async for reason in in_slices(reasons)]
-        return replace(job_info(state, job), uid=0, revision=0, waiting=tuple(waiting))
+        explanations = tuple([reason async for reason in in_slices(reasons)])
+        waiting = tuple(one.summary for one in explanations)
+        return replace(job_info(state, job), uid=0, revision=0, waiting=waiting, explanations=explanations)
 
     async def check_id(self, command: SubmitJob) -> JobInfo | None:
         """Look for the id in the archive if `apply` cannot know it. Return the job if the request is a repeated one.
@@ -189,12 +190,14 @@ class Service(StateReader):
         leader = self.reading_leader
         members = leader.members.status(state, job) if leader and job.spec.framework else ()
         waiting += preparations(leader.sessions.values(), job.uid) if leader and not info.ended else []
-        waiting += [one.summary for one in await self._explain(job)] if leader else []
+        explanations = await self._explain(job) if leader else []
+        waiting += [one.summary for one in explanations]
         self.record_wait(request.waiter, job.uid)
         return replace(
             info,
             error=error,
             waiting=tuple(waiting),
+            explanations=tuple(explanations),
             members=tuple(members),
             data_bytes=data_bytes(job, groups),
             spec=shown_spec(job.spec, caller.principal) if request.with_spec else None,
@@ -240,7 +243,7 @@ class Service(StateReader):
     async def list_jobs(self, request: api.ListJobs, caller: Caller) -> JobPage:
         page = await list_jobs(await self.read(), self.archive, request, caller.principal.projects)
         reasons = await self.wait_reasons(page.jobs)
-        jobs = (replace(job, waiting=(reasons[job.uid].text,)) if job.uid in reasons else job for job in page.jobs)
+        jobs = (reasons[job.uid].added_to(job) if job.uid in reasons else job for job in page.jobs)
         return replace(page, jobs=tuple(jobs))
 
     async def wait_reasons(self, jobs: Sequence[JobInfo]) -> dict[int, Reason]:

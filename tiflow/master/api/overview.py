@@ -17,7 +17,6 @@ from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.views.failed_jobs import FailedJobs
 from tiflow.master.views.jobs import job_info, trouble_of
 from tiflow.rpc import api
-from tiflow.sched.apply.schedules import is_blocked
 from tiflow.sched.state.commit import State
 from tiflow.security.principal import Caller, Principal
 from tiflow.spec.cron import schedule_of
@@ -111,9 +110,9 @@ class OverviewService:
             if job.failed and not job.durable  # its function handles the failures of its steps
         ]
         waiting = [
-            Problem("job", job.id, "waiting", reason.text, since_ms)
+            Problem("job", job.id, "waiting", reason.text, since_ms, reason.explanation)
             for job in jobs
-            if (reason := reasons.get(job.uid)) and not reason.awaits_step
+            if (reason := reasons.get(job.uid)) and reason.explanation and not reason.explanation.awaits_step
             if now_ms - (since_ms := _progress_ms(state, job)) > LONG_WAIT_MS or reason.is_urgent
         ]
         return failing + waiting
@@ -150,7 +149,7 @@ async def _schedules(state: State, principal: Principal) -> list[Problem]:
     return [
         Problem("schedule", one.name, "blocked", one.note, one.last_at_ms)
         async for one in in_slices(list(state.schedules.values()))
-        if is_blocked(one) and principal.sees(one.spec.project)
+        if one.is_blocked and principal.sees(one.spec.project)
     ]
 
 

@@ -4,22 +4,41 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from itertools import takewhile
+from typing import NamedTuple
 
-from tiflow.base.terminal import singular
 from tiflow.daemon.pacing import next_turn
 from tiflow.master.views.jobs import first_error
 from tiflow.rpc import api
 from tiflow.sched.apply.machine import Machine
-from tiflow.sched.apply.schedules import is_blocked
-from tiflow.sched.state.commands import AnyCommand, ExpireExecutor, FireSchedule
+from tiflow.sched.state.commands import (
+    AnyCommand,
+    DrainExecutor,
+    ExpireExecutor,
+    FireSchedule,
+    RegisterExecutor,
+    UndrainExecutor,
+)
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Job
 from tiflow.security.principal import Caller
 from tiflow.spec.events import KEPT_MAX, ClusterEvent, EventBatch
 
 BATCH_MAX = 500
 MESSAGE_CHARS_MAX = 300
+_CLUSTER_COMMANDS = frozenset({RegisterExecutor, ExpireExecutor, DrainExecutor, UndrainExecutor, FireSchedule})
 POLL_S = 0.1  #: polling adds nothing to the time of `apply`
+
+
+class _Change(NamedTuple):
+    """The fields of a `ClusterEvent` between its time and its revision."""
+
+    kind: str
+    name: str
+    change: str
+    message: str = ""
+    project: str = ""
+    by: str = ""
 
 
 class EventLog:
@@ -63,49 +82,60 @@ class EventLog:
         self._known_after = self._machine.state.revision
 
     def _note(self, draft: Draft, command: AnyCommand) -> None:
-        """This is a part of `apply`, so the frequent case calls no functions."""
-        if draft.events or draft.executors or draft.drains or draft.schedules:
-            state = draft.state
-            for kind, name, change, message, project, by in _changes(draft, command):
-                text = message[:MESSAGE_CHARS_MAX]
-                self._events.append(
-                    ClusterEvent(state.wall_ms, kind, name, change, text, project, by, state.revision)
-                )
-            while len(self._events) > KEPT_MAX:
-                self._known_after = self._events.popleft().revision or 0
+        """This is a part of `apply`, so the frequent case does as little as possible."""
+        if not draft.new_events and type(command) not in _CLUSTER_COMMANDS:
+            return
+        state = draft.state
+        for change in (*_cluster_changes(draft, command), *_job_changes(draft)):
+            shortened = change._replace(message=change.message[:MESSAGE_CHARS_MAX])
+            self._events.append(ClusterEvent(state.wall_ms, *shortened, state.revision))
+        while len(self._events) > KEPT_MAX:
+            self._known_after = self._events.popleft().revision or 0
 
 
-def _changes(draft: Draft, command: AnyCommand) -> Iterator[tuple[str, str, str, str, str, str]]:
-    """Yield the fields of the events, from `kind` to `by`."""
-    state = draft.state
-    for one in draft.executors.values():
-        if one.alive:
-            yield "executor", one.name, "joined", f"{one.address}, {one.slots} slots", "", ""
-        elif type(command) is ExpireExecutor:
-            yield "executor", one.name, "stopped" if command.goodbye else "lost", command.reason, "", ""
-    for name, drain in draft.drains.items():
-        if (drain is None) == (name in state.drains):
-            yield "executor", name, "drained" if drain else "undrained", "", "", ""
-    if type(command) is FireSchedule and (schedule := draft.schedules.get(command.name)) and is_blocked(schedule):
-        yield "schedule", schedule.name, "blocked", schedule.note, schedule.spec.project, ""
+def _cluster_changes(draft: Draft, command: AnyCommand) -> Iterator[_Change]:
+    """Yield what a command has done to an executor or a schedule. A repeated command has changed nothing."""
+    match command:
+        case RegisterExecutor() if draft.executors:
+            yield _Change("executor", command.name, "joined", f"{command.address}, {command.slots} slots")
+        case ExpireExecutor() if draft.executors:
+            name = draft.state.executors[command.uid].name
+            yield _Change("executor", name, "stopped" if command.goodbye else "lost", command.reason)
+        case DrainExecutor() if command.name not in draft.state.drains:
+            yield _Change("executor", command.name, "drained")
+        case UndrainExecutor() if command.name in draft.state.drains:
+            yield _Change("executor", command.name, "undrained")
+        case FireSchedule():
+            schedule = draft.schedules.get(command.name)
+            if schedule is not None and schedule.is_blocked:
+                yield _Change("schedule", schedule.name, "blocked", schedule.note, schedule.spec.project)
+
+
+def _job_changes(draft: Draft) -> Iterator[_Change]:
     for job in draft.jobs.values():
-        history = draft.events[job.uid].events if job.uid in draft.events else ()
-        for event in [*takewhile(lambda one: one.revision == state.revision, reversed(history))][::-1]:
-            # the texts of the history are a part of the log's format
-            change, message = (
-                event.kind,
-                singular(event.message),
-            )
-            if change == "ended":
-                change, _, message = message.partition(": ")
-                if change == "Failed" and (error := _error(draft, job)):
-                    message = f"{error} ({message})"
-            elif change in ("failing", "failures") and job.ended_at_ms:
-                continue  # its end has the error
-            yield "job", job.id, change.lower(), message, job.spec.project, event.by
+        for event in _new_events(draft, job):
+            if event.kind in ("failing", "failures") and job.ended_at_ms:
+                continue  # the event of its end has the error
+            change: str = event.kind
+            message = event.message
+            if event.kind == "ended":
+                change, message = event.state.lower(), event.outcomes
+            if event.state == "Failed" and (error := _error(draft, job)):
+                message = f"{error} ({message})"
+            yield _Change("job", job.id, change, message, job.spec.project, event.by)
+
+
+def _new_events(draft: Draft, job: Job) -> list[JobEvent]:
+    history = draft.events.get(job.uid)
+    if history is None:
+        return []
+    return [event for event in history.events if event.revision == draft.state.revision]
 
 
 def _error(draft: Draft, job: Job) -> str:
-    new = (row.error for (uid, _), row in draft.results.items() if uid == job.uid and row and row.outcome == "failed")
-    earlier = first_error(draft.state, job) if job.uid in draft.state.job_ids else ""
-    return ": ".join(filter(None, (job.failure, earlier or next(new, ""))))
+    """Return why a job has failed, followed by the error of its first failed task."""
+    of_task = first_error(draft.state, job) if job.uid in draft.state.job_ids else ""
+    if not of_task:
+        rows = (row for (uid, _), row in draft.results.items() if uid == job.uid)
+        of_task = next((row.error for row in rows if row and row.outcome == "failed"), "")
+    return ": ".join(filter(None, (job.failure, of_task)))

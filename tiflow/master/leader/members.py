@@ -169,7 +169,17 @@ class MemberTracker:
         if reported is not None and reported.placement in self._machine.state.placements:
             for text in JobStatus.parse(decode_status(reported.status)).waiting:
                 yield Explanation(
-                    MASTER_GROUP, waiting=0, total=1, held=text, executors=0, filters=(), candidates=0, summary=text
+                    MASTER_GROUP,
+                    waiting=0,
+                    total=1,
+                    held=text,
+                    executors=0,
+                    filters=(),
+                    candidates=0,
+                    summary=text,
+                    cause="job-master",
+                    reason=text,
+                    waits_for=text,
                 )
 
     def samples(self) -> Iterator[tuple[str, str, pb.Sample]]:

@@ -26,14 +26,13 @@ async def sample_refusal(state: State, placing: Placing) -> str | None:
         if uid not in state.waiting:
             break
         if explanation.group in state.waiting[uid]:
-            return _filter_of(state, uid, explanation)
+            return _filter_of(explanation)
     return None
 
 
-def _filter_of(state: State, uid: int, explanation: Explanation) -> str:
-    if explanation.held.startswith("secret "):
-        return "secret"
+def _filter_of(explanation: Explanation) -> str:
+    if explanation.cause in ("secret", "quota"):
+        return explanation.cause
     if explanation.held:
-        project = state.project(state.jobs[state.job_ids[uid]].spec.project)
-        return "quota" if 0 < project.slots_max <= state.usage_of(project.name).running else "backoff"
+        return "backoff"
     return next((one.name for one in explanation.filters if not one.leaves), "none")

@@ -124,8 +124,9 @@ class WorkMetrics:
         self._attempts["lost"] += tasks
 
     def _count_run(self, draft: Draft, command: commands.FireSchedule) -> None:
-        if (schedule := draft.schedules.get(command.name)) is not None:
-            self._runs[schedule.note.partition(" ")[0].rstrip(":")] += 1
+        schedule = draft.schedules.get(command.name)
+        if schedule is not None and schedule.outcome is not None:
+            self._runs[schedule.outcome.kind] += 1
 
     def _count_group(self, draft: Draft, key: GroupKey, new: Group) -> None:
         state = draft.state

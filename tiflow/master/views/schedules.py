@@ -63,6 +63,7 @@ def schedule_info(state: State, schedule: Schedule, times_ms: Iterable[Millis] =
         next_at_ms=None if schedule.paused else schedule.next_at_ms or None,
         last_at_ms=schedule.last_at_ms or None,
         note=schedule.note,
+        outcome=schedule.outcome.kind if schedule.outcome else "",
         created_at_ms=schedule.created_at_ms,
         runs=tuple(
             RunInfo(

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from time import monotonic, thread_time
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_turn
 from tiflow.spec.views import Explanation, JobInfo
@@ -13,11 +14,20 @@ LIST_S_MAX = 0.005  #: CPU time per list; the next list continues with the jobs 
 
 
 class Reason(Struct, frozen=True):
-    text: str = ""
+    explanation: Explanation | None = None  #: None: the job does not wait, or has not been explained yet
     is_urgent: bool = False  #: whether the job would also wait in an idle cluster, or lacks a member
     revision: int = 0
     at_s: float = float("-inf")
-    awaits_step: bool = False  #: see `Explanation`
+
+    @property
+    def text(self) -> str:
+        """The first line of the summary. A job master may report several lines."""
+        return self.explanation.summary.partition("\n")[0] if self.explanation else ""
+
+    def added_to(self, job: JobInfo) -> JobInfo:
+        if self.explanation is None:
+            return job
+        return replace(job, waiting=(self.text,), explanations=(self.explanation,))
 
 
 class WaitReasons:
@@ -47,7 +57,7 @@ class WaitReasons:
 
 def _reason(job: JobInfo, first: Explanation | None) -> Reason:
     if first is None:
-        return Reason("", False, job.revision, monotonic())
+        return Reason(None, False, job.revision, monotonic())
     has_none = any(one.name in ("drain", "selector", "capacity") and not one.leaves for one in first.filters)
     is_urgent = has_none or (job.long_running and not first.candidates)
-    return Reason(first.summary.partition("\n")[0], is_urgent, job.revision, monotonic(), first.awaits_step)
+    return Reason(first, is_urgent, job.revision, monotonic())

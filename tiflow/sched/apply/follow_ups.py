@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tiflow.sched.apply.jobs import add_job, with_deadlines
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import FollowUp, Job, JobState, Schedule, job_state
 from tiflow.spec.model import DEFAULT_PROJECT, Cause, JobSpec
 
@@ -32,7 +33,9 @@ def follow_job(draft: Draft, job: Job) -> Job:
         job.started_at_ms,
         job.ended_at_ms,
     )
-    return replace(job, follow_up=_start(draft, spec, job, cause))
+    follow_up = _start(draft, spec, job, cause)
+    draft.add_event(job.uid, JobEvent("follow-up", follow_up.refusal, job_id=follow_up.id))
+    return replace(job, follow_up=follow_up)
 
 
 def follow_schedule(draft: Draft, schedule: Schedule) -> Schedule:

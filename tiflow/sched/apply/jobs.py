@@ -22,6 +22,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent, JobEventKind
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
@@ -112,9 +113,12 @@ def with_deadlines(job: Job, now_ms: Millis) -> Job:
     )
 
 
-def add_job(draft: Draft, job: Job) -> None:
-    """Draft a new job and its groups."""
+def add_job(draft: Draft, job: Job, kind: JobEventKind = "submitted") -> None:
+    """Draft a new job and its groups. `kind` names the first event in its history."""
     draft.jobs[job.id] = job
+    draft.add_event(job.uid, JobEvent(kind, tasks=sum(group.count for group in job.spec.groups)))
+    if job.paused:
+        draft.add_event(job.uid, JobEvent("paused"))
     for group in new_groups(job):
         draft.groups[job.uid, group.name] = group
         if not group.count:
@@ -142,12 +146,13 @@ def check_specs(state: State, what: str, more_bytes: int) -> None:
 def cancel_job(draft: Draft, command: CancelJob) -> None:
     """Cancel waiting tasks now. Running tasks end when their executor reports it, or is lost."""
     if not command.if_orphan or command.uid in draft.state.orphans:  # else its parent was retried meanwhile
-        cancel(draft, find_job(draft.state, command.job_id, command.uid))
+        cancel(draft, find_job(draft.state, command.job_id, command.uid), command.reason)
 
 
-def cancel(draft: Draft, job: Job) -> None:
+def cancel(draft: Draft, job: Job, reason: str = "") -> None:
     """Cancel a job. No effect if it has ended or is closed."""
     if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
+        draft.add_event(job.uid, JobEvent("canceling", reason))
         close_job(draft, replace(job, cancel_requested=True))
 
 
@@ -155,13 +160,13 @@ def pause_job(draft: Draft, command: PauseJob) -> None:
     """Place no more tasks. Tasks that are placed, even if they have not started, run to their end."""
     job = find_job(draft.state, command.job_id, command.uid)
     if not job.closed and job_state(job, draft.state.groups_of(job)) not in JOB_TERMINAL:
-        _set_paused(draft, job, paused=True)
+        _set_paused(draft, job, command.reason, paused=True)
 
 
 def resume_job(draft: Draft, command: ResumeJob) -> None:
     job = find_job(draft.state, command.job_id, command.uid)
     if not job.closed:
-        _set_paused(draft, job, paused=False)
+        _set_paused(draft, job, command.reason, paused=False)
 
 
 def expire_job(draft: Draft, command: ExpireJob) -> str:
@@ -281,6 +286,8 @@ def _run_again(draft: Draft, job: Job, number: int, bits: int) -> None:
         draft.retries[(*key, start)] = Retry(start, row.attempt + 1, draft.state.now_ms, stop=stop)
     draft.groups[key] = replace(group, succeeded=group.succeeded - bits.bit_count())
     draft.jobs[job.id] = replace(job, ended_at_ms=0)
+    if job.ended_at_ms:
+        draft.add_event(job.uid, JobEvent("rerun"))
 
 
 def _add_lost_step(draft: Draft, job: Job, row: ResultRow, bits: int, *, again: bool) -> None:
@@ -309,12 +316,15 @@ def _fail_after_loss(draft: Draft, job: Job, row: ResultRow, index: int) -> None
         error=error,
         ended_at_ms=draft.state.wall_ms,
     )
+    draft.add_event(job.uid, JobEvent("failures", error))
     close_job(draft, replace(job, failure=error, ended_at_ms=0, result_rows=job.result_rows + 1))
 
 
 def close_job(draft: Draft, job: Job) -> None:
     """Close a job that was canceled, has failed, or is done: cancel its waiting tasks. Running tasks end later."""
     draft.jobs[job.id] = replace(job, paused=False, deadline_at_ms=0, queue_deadline_at_ms=0)
+    if job.failure:
+        draft.add_event(job.uid, JobEvent("failing", job.failure))
     for group in draft.groups_of(job):
         key = (job.uid, group.name)
         _add_canceled_steps(draft, group, job.failure)
@@ -337,10 +347,11 @@ def _add_canceled_steps(draft: Draft, group: Group, why: str) -> None:
             draft.add_steps(group.uid, [(retry.index, retry.stop)], details)
 
 
-def _set_paused(draft: Draft, job: Job, *, paused: bool) -> None:
+def _set_paused(draft: Draft, job: Job, reason: str, *, paused: bool) -> None:
     if job.paused is paused:
         return
     draft.jobs[job.id] = replace(job, paused=paused)
+    draft.add_event(job.uid, JobEvent("paused" if paused else "resumed", reason))
     for group in draft.state.groups_of(job):
         draft.groups[job.uid, group.name] = group  # `commit` then updates the queues, which depend on `paused`
 

@@ -30,7 +30,7 @@ from tiflow.sched.apply.archive import add_archive_changes, delete_archived, imp
 from tiflow.sched.apply.checkpoints import write_checkpoints
 from tiflow.sched.apply.executors import drain_executor, expire_executor, register_executor, undrain_executor
 from tiflow.sched.apply.hold import set_hold
-from tiflow.sched.apply.job_events import add_events, note_build
+from tiflow.sched.apply.job_events import append_events, note_build
 from tiflow.sched.apply.jobs import (
     cancel_job,
     delete_job,
@@ -233,7 +233,8 @@ def _apply_command(machine: Machine, command: AnyCommand) -> Reply:
     try:
         value = HANDLERS[type(command)](draft, command)
         settle(draft)
-        add_events(draft, command)
+        if draft.new_events:
+            append_events(draft, command)
         add_archive_changes(draft)
     except Rejected as error:
         state.digest = next_digest(state, None)

@@ -13,6 +13,7 @@ from tiflow.sched.apply.pools import drop_groups, insert_group, revoke
 from tiflow.sched.state.commands import AskOnce, StartWorkers, StopWorkers, UpdateJob
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Job, Retry, job_state
 from tiflow.spec.model import MASTER_GROUP
 
@@ -100,6 +101,7 @@ def update_job(draft: Draft, command: UpdateJob) -> Job:
             job = _remove_ended(draft, job, group.name)
     spec = replace(job.spec, groups=(command.master,))
     draft.jobs[job.id] = replace(job, spec=spec, spec_bytes=command.spec_bytes, outdated_below=state.next_placement)
+    draft.add_event(job.uid, JobEvent("updated", ", ".join(command.changed)))
     return draft.jobs[job.id]
 
 

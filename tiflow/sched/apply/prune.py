@@ -113,7 +113,7 @@ def restore_job(draft: Draft, command: RestoreJob) -> None:
         paused=command.paused,
         spec_bytes=command.spec_bytes,
     )
-    add_job(draft, with_deadlines(job, state.now_ms))
+    add_job(draft, with_deadlines(job, state.now_ms), "restored")
 
 
 def spec_size(spec: JobSpec) -> int:

@@ -16,6 +16,7 @@ from tiflow.sched.apply.step_retry import retry_durable
 from tiflow.sched.apply.tasks import failed_bits, runs
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import (
     CHUNK_TASKS,
     JOB_TERMINAL,
@@ -63,6 +64,7 @@ def retry_tasks(draft: Draft, command: RetryTasks) -> Job:
         raise FailedPrecondition(f"job {job.id}: no task to retry, because all selected tasks have succeeded")
     failed = sum(draft.groups[job.uid, group.name].failed for group in groups)
     draft.jobs[job.id] = replace(job, retry_token=command.token, failed_before=failed)
+    draft.add_event(job.uid, JobEvent("retried"))
     draft.touched[job.uid] = None
     return draft.jobs[job.id]
 
@@ -84,6 +86,7 @@ def _start_waiting(draft: Draft, job: Job, groups: Sequence[Group], command: Ret
                 for start, stop in runs(bits, retry.index):
                     draft.retries[job.uid, group.name, start] = replace(changed, index=start, stop=stop)
     draft.jobs[job.id] = replace(job, retry_token=command.token)
+    draft.add_event(job.uid, JobEvent("restarted"))
     return draft.jobs[job.id]
 
 

@@ -19,6 +19,7 @@ from tiflow.sched.state.commands import (
 )
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.sched.state.model import ArchivedJob, Job, Schedule
 from tiflow.spec.model import JobSpec, Millis
 
@@ -56,7 +57,7 @@ def put_schedule(draft: Draft, command: PutSchedule) -> Schedule:
     if known is not None:
         # the last period ends with the next time of the old cron line, which may be much later than that of the new
         handled_ms = ((0, min(known.last_at_ms, state.wall_ms) + 1),)
-        names = ("created_at_ms", "last_at_ms", "note", "runs", "archived_runs", "follow_up")
+        names = ("created_at_ms", "last_at_ms", "outcome", "runs", "archived_runs", "follow_up")
         kept = {name: getattr(known, name) for name in names}
         is_same = (known.cron, known.timezone, known.paused) == (command.cron, command.timezone, command.paused)
         times = (
@@ -93,6 +94,7 @@ def trigger_schedule(draft: Draft, command: TriggerSchedule) -> Submitted:
         )
     job = submit_once(draft, spec, command)
     if isinstance(job, Job) and job.uid == state.revision:
+        _warn_of_empty_groups(draft, schedule, job, command)
         draft.schedules[schedule.name] = _with_run(draft, schedule, job)
     return job
 
@@ -106,15 +108,15 @@ def fire_schedule(draft: Draft, command: FireSchedule) -> Job | None:
         return None
     if 0 < command.next_at_ms <= command.at_ms:
         return None
-    job, note = _run(draft, schedule, command)
+    job, outcome = _run(draft, schedule, command)
     schedule = replace(
         schedule,
         last_at_ms=command.at_ms,
         next_at_ms=first_unhandled(schedule, command.next_at_ms),
-        note=note,
+        outcome=outcome,
         handled_ms=_handled_after(schedule, command),
     )
-    if is_blocked(schedule) or not command.job_id:
+    if outcome.is_blocked or outcome.kind == "missed":
         schedule = follow_schedule(draft, schedule)
     draft.schedules[schedule.name] = _with_run(draft, schedule, job) if job else schedule
     return job
@@ -171,45 +173,41 @@ def active_runs(state: State, schedule: Schedule) -> list[Job]:
     return [run for run in runs if run is not None and not run.ended_at_ms]
 
 
-def is_blocked(schedule: Schedule) -> bool:
-    """Whether the last run was not started, for a reason that its `overlap` and `missed` do not ask for."""
-    note = schedule.note
-    return not schedule.paused and (note.startswith(("failed:", "rejected:")) or note.endswith("runs have not ended"))
-
-
-def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job | None, str]:
+def _run(draft: Draft, schedule: Schedule, command: FireSchedule) -> tuple[Job | None, RunOutcome]:
     live = active_runs(draft.state, schedule)
     if not command.job_id:
-        return None, "missed: there was no leader at that time"
+        return None, RunOutcome("missed")
     if first_unhandled(schedule, command.at_ms) != command.at_ms:
-        return None, "skipped: it ran early, while a clock was ahead"
+        return None, RunOutcome("skipped")
     if live and schedule.overlap == "skip":
-        return None, f"skipped: {live[-1].id} has not ended"
+        return None, RunOutcome("skipped", live[-1].id)
     if len(live) >= draft.state.limits.schedule_runs_max:
-        return None, f"skipped: {len(live)} runs have not ended"
+        return None, RunOutcome("skipped", active_runs=len(live))
     if command.failure:
-        return None, f"failed: {command.failure}"
+        return None, RunOutcome("failed", detail=command.failure)
     try:
         spec, token = spec_of_run(schedule, command), f"{schedule.uid}/{command.at_ms}"
         job = start_job(draft, spec, command.spec_bytes, token, draft.state.now_ms)
     except Rejected as refusal:
-        return None, f"rejected: {refusal}"
+        return None, RunOutcome("rejected", detail=str(refusal))
     if schedule.overlap == "replace":
         for run in live:
             cancel(draft, run)
-    warning = empty_groups(draft.state, command)
-    return job, f"started {job.id} ({warning})" if warning else f"started {job.id}"
+    return job, RunOutcome("started", job.id, detail=_warn_of_empty_groups(draft, schedule, job, command))
 
 
-def empty_groups(state: State, command: FireSchedule | TriggerSchedule) -> str:
-    """Return a warning about the groups of a run for which no item was found; "": there are none."""
-    warnings = (
-        f"group {group.name} has no tasks: "
-        + (f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty")
-        for group in state.schedules[command.name].spec.groups
-        if group.name in command.items and not command.items[group.name][0]
-    )
-    return "; ".join(warnings)[: state.limits.error_chars_max]
+def _warn_of_empty_groups(draft: Draft, schedule: Schedule, run: Job, command: FireSchedule | TriggerSchedule) -> str:
+    """Add a warning to a new run if no items were found for some of its groups. Return the warning, or ""."""
+    warnings = []
+    for group in schedule.spec.groups:
+        if group.name not in command.items or command.items[group.name][0]:
+            continue
+        why = f"no file matches {group.items_glob}" if group.items_glob else f"{group.items_file} is empty"
+        warnings.append(f"group {group.name} has no tasks: {why}")
+    warning = "; ".join(warnings)[: draft.state.limits.error_chars_max]
+    if warning:
+        draft.add_event(run.uid, JobEvent("warning", warning))
+    return warning
 
 
 def spec_of_run(schedule: Schedule, command: FireSchedule | TriggerSchedule) -> JobSpec:

@@ -8,7 +8,8 @@ from tiflow.sched.apply.jobs import close_job
 from tiflow.sched.apply.members import end_with_master
 from tiflow.sched.apply.steps import end_in_parent, take_results
 from tiflow.sched.state.draft import Draft
-from tiflow.sched.state.model import Job
+from tiflow.sched.state.events import JobEvent
+from tiflow.sched.state.model import Group, Job, job_state, progress
 
 
 def settle(draft: Draft) -> None:
@@ -30,7 +31,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
         job = end_with_master(draft, job)
     failed = _failed(draft, job) if job.spec.max_failures else 0
     if failed and failed >= job.spec.max_failures and not job.closed:
-        job = replace(job, failure=f"{failed} tasks failed (max-failures = {job.spec.max_failures})")
+        tasks = "1 task" if failed == 1 else f"{failed} tasks"
+        job = replace(job, failure=f"{tasks} failed (max-failures = {job.spec.max_failures})")
         close_job(draft, job)
     if not job.closed:
         _update_held_groups(draft, job)
@@ -40,6 +42,8 @@ def _settle_job(draft: Draft, uid: int) -> None:
     if job.paused and not any(group.running for group in groups):
         draft.jobs.setdefault(job.id, job)  # a new `mod_revision`, because Pausing has become Paused
     if not job.takes_groups and not any(group.running or group.waiting for group in groups):
+        if not job.ended_at_ms:
+            draft.add_event(uid, _end_event(job, groups))
         job = draft.jobs[job.id] = replace(
             draft.jobs.get(job.id, job),
             ended_at_ms=draft.state.wall_ms,
@@ -51,6 +55,19 @@ def _settle_job(draft: Draft, uid: int) -> None:
             end_in_parent(draft, job)
         if job.spec.on_failure or job.spec.on_success:
             draft.jobs[job.id] = follow_job(draft, job)
+
+
+def _end_event(job: Job, groups: list[Group]) -> JobEvent:
+    """Return the event of a job that ends now. Its numbers include the tasks of dropped groups."""
+    sums = progress(groups)
+    return JobEvent(
+        "ended",
+        state=job_state(job, groups).value,
+        succeeded=sums.succeeded + job.dropped - job.dropped_failed - job.dropped_canceled,
+        failed=sums.failed + job.dropped_failed,
+        canceled=sums.canceled + job.dropped_canceled,
+        skipped=sums.skipped,
+    )
 
 
 def _failed(draft: Draft, job: Job) -> int:

@@ -17,6 +17,7 @@ from tiflow.sched.apply.steps import end_of
 from tiflow.sched.state.commands import RetryTasks
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import Ended, Job, Retry
 from tiflow.spec.model import MASTER_GROUP
 from tiflow.spec.steps import SLEEP, TIMEOUT, Step
@@ -91,4 +92,5 @@ def _continue(draft: Draft, job: Job, token: str) -> list[Job]:
     job = replace(job, dropped=job.dropped - job.dropped_failed - job.dropped_canceled)
     job = replace(job, dropped_failed=0, dropped_canceled=0, removed_attempt=attempt, retry_token=token)
     draft.jobs[job.id] = with_deadlines(job, state.now_ms)
+    draft.add_event(uid, JobEvent("retried"))
     return children

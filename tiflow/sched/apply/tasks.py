@@ -13,6 +13,7 @@ from tiflow.sched.apply.failures import record_failed_start, record_success
 from tiflow.sched.state.commands import BlockTasks, Place, PlaceTasks, TaskEvent, TaskEvents
 from tiflow.sched.state.commit import State
 from tiflow.sched.state.draft import Draft
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import CHUNK_TASKS, Ended, Executor, Group, Placement, ResultRow, Retry, group_spec
 from tiflow.sched.state.room import Room, blocked_max, room_max
 from tiflow.sched.state.tables import ChunkKey, GroupKey
@@ -328,6 +329,8 @@ def _place(draft: Draft, group: Group, place: Place) -> Placement | None:
         if first is None:
             return None
         failures, lost_on = first.failures, first.lost_on
+    if not job.started_at_ms:
+        draft.add_event(job.uid, JobEvent("started"))
     if not job.started_at_ms or job.queue_deadline_at_ms:
         started_at_ms = job.started_at_ms or draft.state.wall_ms
         draft.jobs[job.id] = replace(job, started_at_ms=started_at_ms, queue_deadline_at_ms=0)
@@ -501,6 +504,7 @@ def _fail(draft: Draft, placement: Placement, bits: int, error: str, event: Task
     many = group.failed >= limits.errors_whole_max
     error = error[: limits.error_chars_later if many else limits.error_chars_max]
     draft.groups[key] = replace(group, failed=group.failed + bits.bit_count())
+    draft.add_event(placement.uid, JobEvent("failures", error))
     for chunk, mask in _chunks(placement, bits):
         ended = draft.chunk((*key, chunk))
         draft.ended[(*key, chunk)] = replace(ended, failed=ended.failed | mask)

@@ -6,7 +6,7 @@ and the plan places something as long as there is one.
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from tiflow.base.values import show_duration
 from tiflow.sched.apply.access import missing_secret
@@ -30,7 +30,7 @@ from tiflow.sched.state.model import APART_MS, Executor, Group, Job
 from tiflow.sched.state.room import UNLIMITED, Room, capacity_of, show_amount
 from tiflow.spec.model import Millis, Selector
 from tiflow.spec.selectors import selects, show
-from tiflow.spec.steps import ANY
+from tiflow.spec.steps import ANY, SIGNAL
 from tiflow.spec.views import Explanation, Filter
 
 
@@ -51,14 +51,23 @@ def explain(
         now_ms, targets, depth, keys: See `plan`.
     """
     job = state.job_of(uid)
-    groups = [group for group in state.groups_of(job) if group.waiting] if job else []
-    for_steps = {group.name: group for group in groups if job and not job.paused and _awaits_step(state, group)}
-    if others := [group for group in groups if group.name not in for_steps]:  # first, because these may be stuck
+    if job is None:
+        return
+    groups = [group for group in state.groups_of(job) if group.waiting]
+    for_steps = {group.name: group for group in groups if not job.paused and _awaits_step(state, group)}
+    others = [group for group in groups if group.name not in for_steps]
+    if others:  # first, because these may be stuck
         yield from _explain_placing(state, others, now_ms, targets, depth, keys)
     for group in for_steps.values():
-        held = _awaited(state, group)
-        who = f"{group.name}: {group.waiting} of {group.count} tasks wait:" if group.steps else "waits"
-        yield Explanation(group.name, group.waiting, group.count, held, 0, (), 0, f"{who} {held}", awaits_step=True)
+        yield _explain_step(state, group)
+
+
+class _Obstacle(NamedTuple):
+    """Why none of the waiting tasks of a group can be placed, whatever the executors. See `Explanation`."""
+
+    cause: str
+    text: str
+    waits_for: str = ""  #: "": the text is short enough
 
 
 def _explain_placing(
@@ -80,8 +89,7 @@ def _explain_placing(
     for group in groups:
         demand = Demand(state, job, group, depth(uid, group.name), workers)
         filters = _filters(state, group, demand, now_ms, targets, rooms)
-        held = _hold_reason(state, job, group, now_ms) or missing_secret(state, job, group, keys)
-        yield _explain(group, held, alive, filters)
+        yield _explain(group, _obstacle(state, job, group, now_ms, keys), alive, filters)
 
 
 def with_job(state: State, command: SubmitJob) -> State:
@@ -105,18 +113,41 @@ def with_job(state: State, command: SubmitJob) -> State:
     return scratch
 
 
-def _explain(group: Group, held: str, alive: list[Executor], conditions: "Iterable[_ExecutorFilter]") -> Explanation:
+def _explain(
+    group: Group, obstacle: _Obstacle | None, alive: list[Executor], conditions: "Iterable[_ExecutorFilter]"
+) -> Explanation:
     filters, candidates = [], alive
     for name, wants, passes in conditions:
         removed = {executor.uid: None for executor in alive if not passes(executor)}
-        candidates = [executor for executor in candidates if executor.uid not in removed] if removed else candidates
+        if removed:
+            candidates = [executor for executor in candidates if executor.uid not in removed]
         filters.append(Filter(name, wants, len(removed), len(candidates)))
-    summary = f"{group.name}: {group.waiting} of {group.count} tasks wait: " + (
-        held or _summary(filters, len(alive), len(candidates))
-    )
+    if obstacle is not None:
+        cause, text, waits_for = obstacle
+    elif candidates:
+        cause, waits_for = "placement", "placement"
+        text = f"{len(candidates)} of {len(alive)} executors have room; they are about to be placed"
+    else:
+        cause, waits_for = "executors", _missing(filters, len(alive))
+        text = _refusals(filters, len(alive))
+    unmet = None if obstacle else _unmet_need(filters, len(alive))
     return Explanation(
-        group.name, group.waiting, group.count, held, len(alive), tuple(filters), len(candidates), summary
+        group.name,
+        group.waiting,
+        group.count,
+        held=text if obstacle else "",
+        executors=len(alive),
+        filters=tuple(filters),
+        candidates=len(candidates),
+        summary=f"{_subject(group)} {text}",
+        cause=cause,
+        reason=_sentence(unmet, len(alive)) if unmet else text,
+        waits_for=waits_for or text,
     )
+
+
+def _subject(group: Group) -> str:
+    return f"{group.name}: {group.waiting} of {group.count} tasks wait:"
 
 
 _ALL = 1 << 30  #: more tasks than any executor takes
@@ -175,48 +206,89 @@ def _has_free(rooms: Mapping[str, Room], resource: str, need: int, executor: Exe
     return not _has(resource, need, executor) or rooms[executor.uid].takes(((resource, need),))
 
 
-def _hold_reason(state: State, job: Job, group: Group, now_ms: Millis) -> str:
-    """Return why none of the waiting tasks can be placed yet, whatever the executors; "": some can."""
+def _obstacle(state: State, job: Job, group: Group, now_ms: Millis, keys: Container[str] | None) -> _Obstacle | None:
+    """Return why none of the waiting tasks can be placed yet, whatever the executors; None: some can."""
     if job.paused:
-        return "the job is paused"
-    if not group.held and (earlier := recomputed_input(job, group, state.groups)):
-        return f"after {earlier}, whose lost output files are computed again"
+        return _Obstacle("paused", "the job is paused")
     if group.held:
-        return why_not(job, group, state.groups_of(job))
+        return _Obstacle("dependency", why_not(job, group, state.groups_of(job)))
+    if earlier := recomputed_input(job, group, state.groups):
+        return _Obstacle("dependency", f"after {earlier}, whose lost output files are computed again")
     project = state.project(job.spec.project)
     if 0 < project.slots_max <= state.usage_of(project.name).running:
-        return f"project {project.name} has reached its quota of {project.slots_max} slots"
+        text = f"project {project.name} has reached its quota of {project.slots_max} slots"
+        return _Obstacle("quota", text, f"project quota ({project.slots_max} slots)")
     if not group.fresh:
         retries = state.retries.get((group.uid, group.name), {})
         wait_ms = min((row.due_at_ms for row in retries.values()), default=0) - now_ms
         if wait_ms > 0:
-            return f"they failed before; the next retry is due in {wait_ms} ms"
-    return ""
+            text = f"they failed before; the next retry is due in {wait_ms} ms"
+            return _Obstacle("backoff", text, "the next retry")
+    if text := missing_secret(state, job, group, keys):
+        return _Obstacle("secret", text)
+    return None
 
 
 def _awaits_step(state: State, group: Group) -> bool:
     return bool(group.awaits or (group.steps and (group.uid, group.name) not in state.retries))
 
 
-def _awaited(state: State, group: Group) -> str:
+def _explain_step(state: State, group: Group) -> Explanation:
     """Describe the step for which the first waiting task of a durable job waits."""
     steps = state.steps.of(group.uid)
+    number, others = group.awaits, 0
     if group.steps:
         number = next(filter(None, (steps.steps[one].needed for one in group.steps)), 0)
-    else:
-        number = min(steps.open, default=0) if group.awaits == ANY else group.awaits
-    if (step := steps.steps.get(number)) is None:
-        return "for other steps"
-    spec, more = step.spec, f" or {len(steps.open) - 1} more" * (group.awaits == ANY and len(steps.open) > 1)
-    until = f" ({show_duration(spec.wait_ms)})" if spec.wait_ms else ""
-    return f"for step {number}{more}: {spec.kind} {step.child_id or spec.name}".rstrip() + f"{until}, at {spec.line}"
+    elif group.awaits == ANY:
+        number, others = min(steps.open, default=0), len(steps.open) - 1
+    step = steps.steps.get(number)
+    what, held, signal = "other steps", "for other steps", ""
+    if step is not None:
+        what = f"{step.spec.kind} {step.child_id or step.spec.name}".rstrip()
+        if step.spec.wait_ms:
+            what += f" ({show_duration(step.spec.wait_ms)})"
+        which = f"{number} or {others} more" if others else str(number)
+        held = f"for step {which}: {what}, at {step.spec.line}"
+        if step.spec.kind == SIGNAL:
+            signal = step.spec.name
+    subject = _subject(group) if group.steps else "waits"
+    return Explanation(
+        group.name,
+        group.waiting,
+        group.count,
+        held,
+        executors=0,
+        filters=(),
+        candidates=0,
+        summary=f"{subject} {held}",
+        cause="step",
+        reason=held if group.steps else what,
+        waits_for=what,
+        signal=signal,
+    )
 
 
-def _summary(filters: list[Filter], alive: int, candidates: int) -> str:
+def _unmet_need(filters: list[Filter], alive: int) -> Filter | None:
+    """Return a requirement that no executor meets. It makes all other reasons irrelevant."""
+    needs = (one for one in filters if one.name in ("selector", "capacity"))
+    return next((one for one in needs if one.removes == alive > 0), None)
+
+
+def _missing(filters: list[Filter], alive: int) -> str:
+    """Return in a few words what tasks without a candidate wait for; "": there is no short form."""
+    if not alive:
+        return "an executor"
+    if unmet := _unmet_need(filters, alive):
+        return f"an executor with {unmet.wants}"
+    for one in filters:
+        if one.removes and one.name in ("slots", "resource"):
+            return one.wants
+    return ""
+
+
+def _refusals(filters: list[Filter], alive: int) -> str:
     if not alive:
         return "no executor is alive"
-    if candidates:
-        return f"{candidates} of {alive} executors have room; they are about to be placed"
     return "; ".join(_sentence(one, alive) for one in filters if one.removes)
 
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 from tiflow.sched.state.checkpoint_table import CheckpointChange
 from tiflow.sched.state.commands import UnarchiveJob
 from tiflow.sched.state.commit import State
+from tiflow.sched.state.events import JobEvent
 from tiflow.sched.state.model import (
     ArchivedJob,
     Drain,
@@ -83,6 +84,7 @@ class Draft:
         "limits",
         "marks",
         "needs",
+        "new_events",
         "next_placement",
         "orders",
         "persisted",
@@ -131,6 +133,7 @@ class Draft:
         self.unarchived: tuple[UnarchiveJob, ...] = ()  #: all parts of a job that returns from the archive
         self.dropped: list[GroupKey] = []  #: groups that are deleted while their job remains
         self.events: dict[int, JobEvents] = {}
+        self.new_events: dict[int, dict[str, JobEvent]] = {}  #: by job uid and kind, in order; see `add_event`
         self.steps: list[Step] = []
         self.job_steps: dict[
             tuple[int, int], JobStep | None
@@ -174,6 +177,10 @@ class Draft:
         for uid, _name in self.groups:
             yield uid
         yield from self.orders
+
+    def add_event(self, uid: int, event: JobEvent) -> None:
+        """Report an event of a job, which the command must also write. Only the first event of each kind is kept."""
+        self.new_events.setdefault(uid, {}).setdefault(event.kind, event)
 
     def add_steps(self, uid: int, tasks: Iterable[tuple[int, int]], details: StepDetails) -> None:
         """Add an event of these ranges of tasks to the story of a job."""

@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from msgspec import field
 
+from tiflow.sched.state.events import JobEvent, RunOutcome
 from tiflow.spec.model import GroupSpec, JobSpec, Millis
 from tiflow.spec.record import Record
 
@@ -333,7 +334,7 @@ class Schedule(Record, frozen=True):
     created_at_ms: Millis
     paused: bool = False
     last_at_ms: Millis = 0  #: time of the last run that was due; 0: none yet
-    note: str = ""  #: outcome of that run
+    outcome: RunOutcome | None = None  #: what happened at that time
     runs: tuple[int, ...] = ()  #: uids of the newest runs, oldest first; some may be deleted
     mod_revision: int = 0
     spec_bytes: int = 0
@@ -342,6 +343,16 @@ class Schedule(Record, frozen=True):
     handled_ms: tuple[tuple[Millis, Millis], ...] = ((0, 0),)
     archived_runs: tuple[ArchivedJob, ...] = ()  #: those of `runs` that were archived
     follow_up: FollowUp | None = None  #: the newest one for a run that could not start
+
+    @property
+    def note(self) -> str:
+        """The outcome of the last time as a sentence; "" if no run was due yet."""
+        return self.outcome.message if self.outcome else ""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the schedule is active, but could not start its last run."""
+        return not self.paused and self.outcome is not None and self.outcome.is_blocked
 
 
 class Deleted(Record, frozen=True):
@@ -558,18 +569,6 @@ def _running_or_created(job: Job, groups: Iterable[Group]) -> JobState:
 def group_spec(job: Job, group: Group) -> GroupSpec:
     """Return the spec of a group of the job."""
     return group.spec or job.spec.groups[group.position]
-
-
-class JobEvent(Record, frozen=True):
-    """An event in the history of a job."""
-
-    revision: int
-    at_ms: Millis  #: wall clock of the leader
-    #: submitted, warning, started, paused, resumed, canceling, failing, failures, rerun, restored, retried,
-    #: restarted, updated, ended, follow-up
-    kind: str
-    message: str = ""
-    by: str = ""  #: name of the caller whose command caused the event; "": tiflow itself
 
 
 class JobEvents(Record, frozen=True):

@@ -69,11 +69,8 @@ export function countsOf(job) {
 export const isLongRunning = (job) => !["command", "python", "pool", "durable"].includes(job.type);
 export const isDurable = (job) => job.type === "durable";
 
-/** Return why tasks wait, without their number. A need that no executor meets makes other reasons irrelevant. */
-export const shortReason = (text = "") =>
-  text.match(/needs [^;]+: 0 of \d+ executors have it/)?.[0] ??
-  text.match(/^waits for step \d+[^:]*: (.+), at /)?.[1] ??
-  text.replace(/^\S+ \d+ of \d+ tasks wait: /, "");
+/** Return the main reason why the tasks of a job wait, without their number. */
+export const shortReason = (job) => job.explanations?.[0]?.reason ?? job.waiting?.[0] ?? "";
 
 export function Progress({ of: { total, succeeded, failed, running, canceled, skipped } }) {
   const parts = { ok: succeeded, bad: failed, run: running, off: canceled + skipped };

@@ -146,6 +146,7 @@ export function JobActions({ job }) {
 export function merged(old, job) {
   if (job.revision <= old.revision) return old;
   const isSame = old.state === job.state && old.uid === job.uid;
-  const details = isSame ? { waiting: old.waiting, error: old.error, follow_up: old.follow_up } : { waiting: [] };
+  const { waiting, explanations, error, follow_up } = old;
+  const details = isSame ? { waiting, explanations, error, follow_up } : { waiting: [] };
   return { ...job, members: old.members, parent: old.parent, ...details };
 }

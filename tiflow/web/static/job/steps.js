@@ -76,7 +76,7 @@ function valueOf(text) {
 }
 
 export function sendSignal(job) {
-  const awaited = job.waiting?.join("\n").match(/^waits for step \d+: signal (.+?)( \(\w+\))?, at /m)?.[1];
+  const awaited = job.explanations?.find((one) => one.signal)?.signal;
   confirm({
     title: `Send a signal to ${job.id}?`,
     text: "The job gets the value when it waits for a signal with this name, now or later.",

@@ -17,7 +17,6 @@ import {
   isDurable,
   isLongRunning,
   loaded,
-  shortReason,
 } from "../ui.js";
 import { paged } from "../controls.js";
 import { Errors } from "./errors.js";
@@ -88,7 +87,7 @@ function Explanation({ job, group }) {
     const groups = data.groups.filter((each) => each.waiting); // what the job master waits for has a banner
     const one = groups.find((each) => each.group === group?.name) ?? groups[0];
     if (!one) return null;
-    return html`<p><b>${one.group}:</b> ${shortReason(one.summary)}</p>
+    return html`<p><b>${one.group}:</b> ${one.reason}</p>
       ${!one.held && one.executors > 0 && html`<${Conditions} filters=${one.filters} />`}`;
   });
 }
@@ -153,7 +152,7 @@ function FollowUp({ id, state, reason }) {
 /** The numbers of tasks say nothing about a durable job, and to wait for a step is no problem. */
 function DurableSummary({ job }) {
   const [reason] = job.waiting ?? [];
-  const awaitsStep = reason?.startsWith("waits for ");
+  const awaitsStep = job.explanations?.[0]?.cause === "step";
   const all = html`<a href=${href("jobs", job.id, { tab: "steps" })}>All steps</a>`;
   return html`
     ${job.error && html`<div class="banner bad"><${Icon} name="bad" /><p>${capital(job.error.message)}</p></div>`}

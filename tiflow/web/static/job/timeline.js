@@ -238,7 +238,7 @@ export function Timeline({ job, query }) {
   const range = query.to ? { from_ms: job.submitted_at_ms + from, to_ms: job.submitted_at_ms + to } : {};
   const { answer, bars, length } = useBars(job, range);
   if (!job.started_at_ms) {
-    return html`<${Empty} title="No task has started">${capital(shortReason(job.waiting?.[0]))}<//>`;
+    return html`<${Empty} title="No task has started">${capital(shortReason(job))}<//>`;
   }
   return loaded(
     answer,

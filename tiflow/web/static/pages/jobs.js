@@ -96,7 +96,7 @@ const SelectionBar = ({ jobs, query }) =>
     <a class="button" href=${here(noSelection(query))}>Clear</a>
   </div>`;
 
-const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job.waiting?.[0])}</span>`;
+const reasonCell = (job) => html`<span title=${job.waiting?.[0]}>${shortReason(job)}</span>`;
 const describeCount = ({ jobs, total }) =>
   total > jobs.length ? `${jobs.length} of ${plural(total, "job")}` : plural(jobs.length, "job");
 

@@ -22,22 +22,21 @@ import {
   isDurable,
   isLongRunning,
   loaded,
-  shortReason,
 } from "../ui.js";
 
 /** `error` is the most frequent error of the tasks of a job. */
-function Reason({ kind, state, reason, error }) {
-  const namesGroup = state === "waiting" && !reason.startsWith("main:");
+function Reason({ kind, reason, explanation, error }) {
+  const namesGroup = explanation?.waiting > 0 && explanation.group !== "main";
   const addsError = error && !reason.includes(error.example);
   return html`<p>
     ${kind !== "job" && `${capital(kind)}: `}
-    ${namesGroup && `${reason.split(":")[0]}: `}
-    ${shortReason(reason)}
+    ${namesGroup && `${explanation.group}: `}
+    ${explanation?.reason ?? reason}
     ${addsError && html`; ${number(error.count)} × <code title=${error.example}>${error.message}</code>`}
   </p>`;
 }
 
-function Problem({ kind, name, state, reason, at_ms }) {
+function Problem({ kind, name, state, reason, explanation, at_ms }) {
   const hasErrors = state.startsWith("fail");
   const answer = useData(hasErrors && pathOf("jobs", name, "errors"), state === "failing" ? { everyMs: 5000 } : {});
   const verb = kind === "job" ? "Explain" : "Inspect";
@@ -46,7 +45,7 @@ function Problem({ kind, name, state, reason, at_ms }) {
   const target = lists[kind] ?? href(`${kind}s`, name, { tab });
   return html`<li>
     <${State} of=${state} /><${Name} href=${target} text=${name} />
-    <${Reason} kind=${kind} state=${state} reason=${reason} error=${answer.data?.errors[0]} />
+    <${Reason} kind=${kind} reason=${reason} explanation=${explanation} error=${answer.data?.errors[0]} />
     <span class="muted">${at_ms && html`<${Time} ms=${at_ms} />`}</span>
     <a href=${target}>${hasErrors ? "Errors" : verb}<${Icon} name="next" /></a>
   </li>`;

@@ -68,7 +68,7 @@ function Schedule(one) {
       ${last || one.cron ? html`<${LastRun} last=${last} />` : html`<a href=${href("jobs", "", filter)}>Its jobs</a>`}
     </div>
     <div class="actions">${button("trigger")}${one.paused ? button("resume") : one.cron && button("pause")}</div>
-    ${one.note && !one.note.startsWith("started") && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
+    ${one.note && one.outcome !== "started" && html`<p><${State} of="degraded">${capital(one.note)}<//></p>`}
   </li>`;
 }
 
