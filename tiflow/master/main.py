@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from starlette.routing import Route
 
 from tiflow.base.clock import SystemClock
-from tiflow.base.values import parse_address, parse_duration_ms
+from tiflow.base.values import address_host, parse_address
 from tiflow.config.executor_groups import parse_executor_groups
 from tiflow.config.master import MasterConfig, metadata_warning
 from tiflow.config.settings import prepare_data_dir
@@ -49,12 +49,12 @@ from tiflow.master.archive.rows import metadata_url
 from tiflow.master.archive.takeover import lead_unless_data_is_lost, take_over
 from tiflow.master.archive.values import Values
 from tiflow.master.auth import founding
-from tiflow.master.auth.audit import Audit, AuditService
+from tiflow.master.auth.audit import AuditLog, AuditService
 from tiflow.master.auth.audit_files import AuditFiles
 from tiflow.master.auth.authentication import Authenticator
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.identity import Identity
-from tiflow.master.auth.rate_limits import Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.identity import MasterIdentity
+from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.master.auth.secret_keys import SecretKeys
 from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.blobs.replicator import Keeper
@@ -133,7 +133,7 @@ class _Master:
         prepare_data_dir(config.data_dir)
         check_same_peers(config)
         first_start = founding.prepare(config)
-        self.identity = Identity(config)
+        self.identity = MasterIdentity(config)
         self.tls, self.credentials = self.identity.tls, self.identity.credentials
         self.channels = Channels(self.credentials)
         others = [member.address for member in self.members if member.address != config.advertise_addr]
@@ -146,13 +146,14 @@ class _Master:
         self.clock = Clocks(SystemClock(), self.raft, others, self.channels)
         self.proposer = Proposer(self.raft, self.machine, self.clock)
         audit_files = AuditFiles(Path(config.data_dir, "audit"), config.name, config.audit)
-        self.audit = Audit(config.name, audit_files, lambda: (self.clock.own.now_ms(), self.machine.state.revision))
-        self.gate = Gate(
+        self.audit = AuditLog(
+            config.name, audit_files, lambda: (self.clock.own.now_ms(), self.machine.state.revision)
+        )
+        self.gate = GrpcGate(
             Connections(self.credentials, (config.addr, config.advertise_addr)),
             Authenticator(self.identity, self.machine, self.clock.now_ms),
             self.audit,
             self.tls,
-            [member.address for member in self.members],
         )
         self.open_join = OpenJoinService(config, first_start, self.identity, self.raft, self.machine, self.proposer)
         self.gate.is_joining_open = self.open_join.is_open
@@ -185,7 +186,7 @@ class _Master:
             config, self.raft, self.machine, self.proposer, self.clock, self.copy, self.values, names
         )
         self.service.stale_archive = self.storage.stale_archive
-        self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after_ms)
+        self.upgrade_timer = UpgradeTimer(directory, self.machine, self.clock.own, config.raft.finalize_after)
         self.raft.on_applied(self.upgrade_timer.update)
         self._terms: asyncio.Queue[tuple[str, int]] = asyncio.Queue()
 
@@ -206,8 +207,6 @@ class _Master:
             raise InvalidArgument("--restore-from-metadata: needs a database; set [metadata] url")
         if self.config.security.insecure:
             log.warning("security_disabled", reason="anyone who reaches the ports can run code on the executors")
-        elif not self.identity.requires_auth:
-            log.warning("auth_not_required", reason="old callers may do anything until `tiflow cluster require-auth`")
         async with contextlib.AsyncExitStack() as stack:
             if self.config.traces.endpoint:
                 self.export = stack.enter_context(_exporting(self.config.traces.endpoint, self.name))
@@ -321,16 +320,15 @@ class _Master:
             self.raft,
             self.machine,
             self.proposer,
-            ttl_s=parse_duration_ms(self.config.keepalive_ttl, "keepalive-ttl") / 1_000,
-            keepalive_s=parse_duration_ms(self.config.keepalive_interval, "keepalive-interval") / 1_000,
-            stretch_s_max=self.config.keepalive_stretch_max_ms / 1_000,
+            ttl_s=self.config.keepalive_ttl.seconds,
+            keepalive_s=self.config.keepalive_interval.seconds,
+            stretch_s_max=self.config.keepalive_stretch_max.seconds,
             masters=tuple(member.address for member in self.members),
             results_bytes_max=self.config.metadata.active_results_bytes_max,
             archive=archive,
             channels=self.channels,
             paused=lambda: self.comparison.undecided,
             trusts_clock=self.clock.is_trusted,
-            is_auth_required=lambda: self.gate.authenticator.is_required,
             reveal=self.secrets.reveal,
             project_share=self.config.security.project_share,
             secret_keys=self.secrets.key_ids,
@@ -412,7 +410,7 @@ class _Master:
             self.service,
             self.channels,
             gate,
-            Limits(self.config.security.project_share),
+            RateLimits(self.config.security.project_share),
             self.access,
             self.open_join,
             tickets,
@@ -424,7 +422,7 @@ class _Master:
                 self.identity,
                 gate.authenticator,
                 [*self.config.http.allowed_hosts, *(parse_address(one.address, "peers")[0] for one in self.members)],
-                self.config.security.executor_cert_ttl_ms,
+                self.config.security.executor_cert_ttl.ms,
             ),
             self.service,
             self.read_relay,
@@ -447,21 +445,17 @@ class _Master:
         relay = Relay(self.config.name, self.raft, self.channels)
         sessions = SessionServer(self.service, relay, gate, self.monitoring.grpc)
         guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
-        server.add_generic_rpc_handlers((gate.floods,))
         return server
 
     @contextlib.asynccontextmanager
     async def _serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
-        if not (port := add_port(server, self.config.addr, self.tls)):
+        if not add_port(server, self.config.addr, self.tls):
             raise FailedPrecondition(in_use(self.config.addr, "--addr"))
         self.identity.save_for_clients()
         await server.start()
-        shedding = asyncio.create_task(connections.shed(port, self.budget.grpc))
-        blocking = asyncio.create_task(self.gate.floods.run(port))
         try:
             yield
         finally:
-            await _cancel(shedding, blocking)
             await server.stop(STOP_GRACE_S / 4)
             self.identity.remove_for_clients()
             await self.channels.close()
@@ -477,7 +471,7 @@ class _Master:
         gate = WebGate(self.gate, self.api.limits, lambda: self.machine.state)
         app = application([*self.monitoring.routes(), *rest], gate.serve)
         addresses = (self.config.http_addr, *(member.address for member in self.members))
-        hosts = [*self.config.http.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)]
+        hosts = [*self.config.http.allowed_hosts, *(address_host(address) for address in addresses)]
         guard = Guard(app, hosts, gate.note_other_site)
         server = WebServer(self.monitoring.http.middleware(guard), self.tls, connections_max)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
@@ -537,13 +531,13 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
         members=members,
         data_dir=str(Path(config.data_dir) / "raft"),
         direct_address=f"{config.addr.rpartition(':')[0]}:{settings.port}",
-        heartbeat_ms=parse_duration_ms(settings.heartbeat, "raft.heartbeat"),
+        heartbeat_ms=settings.heartbeat.ms,
         election_timeout_ms=(
-            parse_duration_ms(settings.election_timeout_min, "raft.election-timeout-min"),
-            parse_duration_ms(settings.election_timeout_max, "raft.election-timeout-max"),
+            settings.election_timeout_min.ms,
+            settings.election_timeout_max.ms,
         ),
         listen_address=config.addr,
-        leader_fallback_ms=parse_duration_ms(settings.leader_fallback, "raft.leader-fallback"),
+        leader_fallback_ms=settings.leader_fallback.ms,
         snapshot_entries=settings.snapshot_entries,
         format=FORMAT,
         disk_reserve_bytes=settings.disk_reserve_bytes,

@@ -15,12 +15,12 @@ from msgspec.structs import fields, replace
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.support.principals import named
+from tests.support.principals import issue_without_role, named
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import api, tiflow_pb2
 from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.security import certificates
-from tiflow.security.principal import ROLES, UNVERIFIED, Principal
+from tiflow.security.principal import ROLES, Principal
 from tiflow.security.rights import RIGHTS
 from tiflow.security.tls import Tls, open_channel
 from tiflow.security.tokens import new_token
@@ -32,7 +32,8 @@ SERVICES = raft_pb2.DESCRIPTOR.services_by_name["Raft"], tiflow_pb2.DESCRIPTOR.s
 PATHS = {name: api.path(kind) for name, kind in api.METHODS.items()} | {
     f"{one.name}/{method.name}": f"/{one.full_name}/{method.name}" for one in SERVICES for method in one.methods
 }
-#: Written independently of the table, so that a slip in it fails. Each role also has the methods of those before it.
+#: Written independently of the rights in the code, so that a slip there fails.
+#: Each role also has the methods of the roles before it.
 ALLOWED = {
     "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
     "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
@@ -40,7 +41,7 @@ ALLOWED = {
     "submitter": ".*(Job|Schedule|Checkpoints?)|RerunLost|AddGroup|CloseGroups|CancelTasks|RenewClient"
     "|(Keep|Find|Read|Write)Blobs|RenewLeases|SendSignal|PostToMember",
     "operator": ".*Project|(Drain|Undrain)Executor|RaftTransfer|HoldCluster",
-    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*|RequireAuth"
+    "admin": "RaftSnapshot|FinalizeUpgrade|MoveMetadata|BackupCluster|(Create|List)Tokens?|Revoke.*"
     "|CloseJoining|GetAuthority|ReadAudit|.*Secrets?|Report(Master|Executor)",
     "executor": "GetCaller|Sessions/Session|.*Workers|.*Checkpoints?|Find(Member|Outputs)|IssueCertificate"
     "|(Find|Read|Report)Blobs|RefusePlacement",
@@ -92,8 +93,7 @@ class Callers:
 @pytest.fixture(scope="module")
 def callers() -> Iterator[Callers]:
     config = {"metadata": {"retention": "0s"}, "security": {"project-share": 0.005}}
-    patch = "from tiflow.master.api import job_list; job_list.SEARCHED_MAX = 2\n"
-    patch += "from tiflow.rpc import floods; floods.REFUSALS_MAX = 10**9"  # to try all methods looks like a flood
+    patch = "from tiflow.master.api import job_list; job_list.SEARCHED_MAX = 2"
     patches = dict.fromkeys(("m1", "m2", "m3"), patch)
     with (
         Cluster(executors=1, slots=8, tls=True, master_config=config, patches=patches) as cluster,
@@ -105,8 +105,16 @@ def callers() -> Iterator[Callers]:
         yield callers
 
 
-def test_each_method_has_a_row():
-    assert PATHS.keys() <= RIGHTS.keys()
+def test_each_protobuf_method_has_a_row():
+    assert PATHS.keys() - api.METHODS.keys() <= RIGHTS.keys()
+
+
+@pytest.mark.parametrize("base", [api.Request[None], api.HolderRequest[None], api.GetCaller])
+def test_a_request_class_without_its_own_right_cannot_be_defined(base: Any):
+    with pytest.raises(TypeError, match="Forgotten: must declare who may call it"):
+
+        class Forgotten(base, frozen=True):
+            pass
 
 
 def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
@@ -119,7 +127,7 @@ def test_a_caller_without_a_valid_proof_can_call_nothing(callers: Callers):
         "expired": expired,
         "revoked": revoked,
         "revoked certificate": callers.certificate(named("fired")),
-        "old certificate with the host of the masters": callers.certificate(Principal(UNVERIFIED, "old")),
+        "no role, but the host of the masters": issue_without_role(callers.cluster.certificates, ["127.0.0.1"]),
         "master of another cluster": callers.certificate(named("m8"), "staging"),
     }
     ahead = callers.certificate(Principal("user", "hasty", "admin", issued_at_ms=2**46))

@@ -31,8 +31,8 @@ from tiflow.master.auth.authorization import (
     subject_of,
     with_allowed_waiter,
 )
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.rate_limits import Allowance, Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.rate_limits import Allowance, RateLimits
 from tiflow.master.context import StateReader, current_principal, reads_stale
 from tiflow.rpc.api import (
     METHODS,
@@ -53,7 +53,7 @@ from tiflow.rpc.api import (
     encode,
     encode_request,
 )
-from tiflow.rpc.server import FORWARDED, ON_BEHALF, USER
+from tiflow.rpc.server import FORWARDED, ON_BEHALF
 from tiflow.rpc.status import from_rpc_error, is_ours
 from tiflow.rpc.to_peers import Channels, Metadata
 from tiflow.security import rights
@@ -71,13 +71,19 @@ log = structlog.get_logger()
 
 
 class Api:
-    """Checks each request by the table of rights, and dispatches it to the service method with its name in lower
-    case: `cancel_job(request, caller)`."""
+    """Checks each request against the right of its class, and dispatches it to the service method with its name in
+    lower case: `cancel_job(request, caller)`."""
 
     subscribe: Subscribe
 
     def __init__(
-        self, name: str, reader: StateReader, channels: Channels, gate: Gate, limits: Limits, *services: object
+        self,
+        name: str,
+        reader: StateReader,
+        channels: Channels,
+        gate: GrpcGate,
+        limits: RateLimits,
+        *services: object,
     ) -> None:
         self.own = Caller(Principal(MASTER, name))  #: this master as a caller
         self.limits = limits
@@ -119,12 +125,12 @@ class Api:
         if caller.accepts_stale:
             reads_stale.set(kind in STALE_READS)
         try:
-            right = rights.check(principal, kind.__name__)
+            rights.check(principal, kind.__name__, kind.right)
             check_request_size(kind, data)
             if principal.kind in (MASTER, UNVERIFIED) or not (waits or len(data) > INLINE_BYTES_MAX):
                 return None
             allowance = self.limits.of(principal)
-            if turn := allowance.enter(len(data), submits=right.submits):
+            if turn := allowance.enter(len(data), submits=kind.right.submits):
                 await turn
                 try:
                     self._gate.authenticator.check(principal)  # it may have been revoked while it waited
@@ -149,7 +155,7 @@ class Api:
     async def _handle(self, request: Request[Any], caller: Caller) -> Any:
         """Check the object of a request, and return the reply or the stream of replies."""
         kind, principal, outcome = type(request), caller.principal, UNKNOWN
-        right, reply = rights.RIGHTS[kind.__name__], None
+        right, reply = kind.right, None
         about = subject_of(self._reader.state, right, request) if right.is_audited or not kind.reads else None
         try:
             if type(request) is ReadExecutor:
@@ -247,8 +253,8 @@ class Api:
 
 
 def on_behalf(master: str, caller: Caller) -> Metadata:
-    """Return the metadata with which a master forwards a call. Older leaders read only the name."""
-    return (FORWARDED, master), (USER, caller.name.encode()), (ON_BEHALF, encode((caller.principal, caller.peer)))
+    """Return the metadata with which a master forwards a call."""
+    return (FORWARDED, master), (ON_BEHALF, encode((caller.principal, caller.peer)))
 
 
 def method_name(kind: type[Request[Any]]) -> str:

@@ -1,4 +1,4 @@
-"""Checks the object of a request, which the table of rights names, against the caller."""
+"""Checks the object of a request, which its right names, against the caller."""
 
 from contextlib import suppress
 from functools import cache
@@ -71,7 +71,9 @@ def with_allowed_waiter(state: State, principal: Principal, request: Any) -> Any
 async def check_relayed(reader: StateReader, principal: Principal, request: api.ReadExecutor) -> None:
     """Check a call that a master would make to an executor in its own name. Raises TiflowError."""
     uid = _relayed_uid(request)
-    right = rights.check(principal, f"Executor/{request.method}")
+    method = f"Executor/{request.method}"
+    right = rights.right_of(method)
+    rights.check(principal, method, right)
     if right.uid and principal.projects:
         principal.check_sees((await find_job(reader, "", uid)).spec.project, f"the job with uid {uid}")
 
@@ -115,7 +117,7 @@ def _relayed_uid(request: api.ReadExecutor) -> int:
         message = getattr(pb, kind).FromString(request.request)
     except DecodeError as error:
         raise InvalidArgument(f"request: cannot be parsed ({error})") from None
-    return int(field(message, rights.RIGHTS[f"Executor/{request.method}"].uid, 0))
+    return int(field(message, rights.right_of(f"Executor/{request.method}").uid, 0))
 
 
 async def find_job(reader: StateReader, id: str, uid: int) -> Job:
@@ -157,19 +159,17 @@ def _check_has_inputs(state: State, executor: Principal, request: api.FindOutput
     raise PermissionDenied(f"no task with the outputs of group {request.group[:128]} is placed on {executor}")
 
 
-def check_hello(state: State, executor: Principal, hello: pb.Hello, *, is_auth_required: bool) -> None:
-    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any.
-
-    Until authentication is required, names are not proven anyway. An executor can then take the name in its new
-    certificate, and its running incarnation can go on and report under the former one."""
+def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
+    """Raise PermissionDenied if an executor claims to be another one. With the local key, each could be any."""
     if executor.kind != EXECUTOR or executor.proof != "certificate":
         return
-    if hello.name != executor.name and (is_auth_required or not hello.incarnation):
+    if hello.name != executor.name:
         raise PermissionDenied(
             f"name = {hello.name[:128]}: is not the name in the certificate, {executor.name}; "
             f"{_how_to_keep(hello.name[:128])}"
         )
-    if is_auth_required and (known := state.executors.get(hello.uid)) is not None and known.name != hello.name:
+    known = state.executors.get(hello.uid)
+    if known is not None and known.name != hello.name:
         raise PermissionDenied(
             f"the data directory belongs to executor {known.name}, and the certificate to {executor.name}; "
             f"{_how_to_keep(known.name)}; or use an empty data directory, without the stored results and logs"

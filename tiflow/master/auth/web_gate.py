@@ -10,12 +10,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tiflow.errors import PermissionDenied, Throttled, TiflowError, Unauthenticated
 from tiflow.framework.port import BODY_BYTES_MAX
 from tiflow.master.auth.authentication import EndedToken
-from tiflow.master.auth.gate import Gate
-from tiflow.master.auth.rate_limits import Limits
+from tiflow.master.auth.gate import GrpcGate
+from tiflow.master.auth.rate_limits import RateLimits
 from tiflow.sched.state.commit import State
 from tiflow.security import rights
 from tiflow.security.audit import UNKNOWN
-from tiflow.security.principal import MASTER, METRICS, STRANGER, UNVERIFIED, Caller
+from tiflow.security.principal import MASTER, STRANGER, UNVERIFIED, Caller
 from tiflow.web.errors import error_response
 from tiflow.web.route import CALLER
 from tiflow.web.server import ABORT_AFTER, CERTIFICATES
@@ -23,7 +23,7 @@ from tiflow.web.session import take_token
 
 
 class WebGate:
-    def __init__(self, gate: Gate, limits: Limits, state: Callable[[], State]) -> None:
+    def __init__(self, gate: GrpcGate, limits: RateLimits, state: Callable[[], State]) -> None:
         self._connections, self._authenticator, self._audit = gate.connections, gate.authenticator, gate.audit
         self._limits = limits
         self._state = state
@@ -47,7 +47,9 @@ class WebGate:
             connected = self._connections.by_proof(certificates) if certificates and not token else None
             principal = connected or STRANGER  # for the audit log, if the certificate is revoked
             principal = await self._authenticator.authenticate(token, connected, peer)
-            right, scope[CALLER] = rights.check(principal, row), Caller(principal, peer)
+            right = rights.right_of(row)
+            rights.check(principal, row, right)
+            scope[CALLER] = Caller(principal, peer)
             if right.job and principal.kind not in (MASTER, UNVERIFIED):  # other routes are limited by their calls
                 allowance, size_bytes = self._limits.of(principal), _body_bytes(scope)
                 if turn := allowance.enter(size_bytes, submits=False):
@@ -78,9 +80,8 @@ class WebGate:
         self._audit.record(STRANGER, _peer(scope), "HTTP with a foreign Host or Origin", PermissionDenied.code)
 
     def _is_open(self, row: str) -> bool:
-        """Prometheus needed no certificate before, so an upgraded cluster stays open to it until `require-auth`."""
-        right = rights.RIGHTS.get(row, rights.Right())
-        return right.is_open or (right.also == (METRICS,) and not self._authenticator.is_required)
+        right = rights.RIGHTS.get(row)
+        return right is not None and right.is_open
 
 
 def _body_bytes(scope: Scope) -> int:
