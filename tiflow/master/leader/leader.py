@@ -1,0 +1,162 @@
+"""Builds the parts of the leader for one term, and runs them."""
+
+import asyncio
+from collections.abc import Coroutine, Iterator
+from typing import Any
+
+import structlog
+
+from tiflow.daemon.tasks import first
+from tiflow.errors import (
+    NoSpace,
+    Rejected,
+    TiflowError,
+)
+from tiflow.master.archive.archive import Archive
+from tiflow.master.auth.secret_store import SecretStore
+from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.leader.blocked_tasks import Waits
+from tiflow.master.leader.dispatch import Dispatcher
+from tiflow.master.leader.executor_leases import ExecutorLeases
+from tiflow.master.leader.items import ItemReader
+from tiflow.master.leader.job_faults import JobFaults
+from tiflow.master.leader.members import MemberTracker
+from tiflow.master.leader.placement import Placer
+from tiflow.master.leader.pool_leases import PoolLeases
+from tiflow.master.leader.rebalancing import Rebalancing
+from tiflow.master.leader.registration import Registration
+from tiflow.master.leader.result_limit import limit_results
+from tiflow.master.leader.schedules import ScheduleRunner
+from tiflow.master.leader.scheduling_loop import NO_SPACE_PAUSE_S, SchedulingLoop, restore_delay_ms
+from tiflow.master.leader.session_reader import SessionReader
+from tiflow.master.leader.steps import StepRequests
+from tiflow.master.leader.task_reports import TaskReports
+from tiflow.master.leader.term import Term
+from tiflow.master.leader.traces import Traces
+from tiflow.master.leader.watchers import Watchers
+from tiflow.master.replica.comparison import Comparison
+from tiflow.master.replica.replica import Replica
+from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api import Task
+
+BLOCK_INTERVAL_S = 0.025  #: interval at which waiting tasks are blocked and unblocked, in seconds
+
+log = structlog.get_logger()
+
+
+class Leader:
+    """Everything that exists only while this master leads. All of it is volatile, and each term rebuilds it from the
+    replicated state. A `Leader` is created once the first entry of its term is applied."""
+
+    def __init__(
+        self,
+        number: int,
+        replica: Replica,
+        archive: Archive,
+        secrets: SecretStore,
+        comparison: Comparison,
+        traces: Traces | None,
+    ) -> None:
+        self.term = term = Term(number, replica)
+        self.sessions = term.sessions
+        self.traces = traces
+        self._machine = replica.machine
+        self._proposer = replica.proposer
+        self._comparison = comparison
+        self._tasks_wait = asyncio.Event()
+        now_s = asyncio.get_running_loop().time
+        faults = JobFaults(replica.proposer)
+        masters = tuple(member.address for member in replica.members)
+
+        self.leases = ExecutorLeases(term)
+        self.pool_leases = PoolLeases(now_s)
+        self.waits = Waits(replica.raft.cluster_id, now_s)
+        self.watchers = Watchers()
+        self.blobs = BlobReplicator(replica, term.sessions)
+        self.members = MemberTracker(number, replica.machine, term.sessions, faults.fail_job)
+        self.items = ItemReader(replica.machine, term.sessions, replica.channels)
+
+        # from the state to the executors
+        self.dispatcher = Dispatcher(term, faults, secrets, traces)
+        self.placer = Placer(term, self.dispatcher, faults, self.blobs.catalog.holders, self._is_placement_paused)
+        self.rebalancing = Rebalancing(replica.machine, replica.proposer, self.placer, self.dispatcher)
+        self._loop = SchedulingLoop(
+            term, self.leases, self.pool_leases, ScheduleRunner(term, self.items), self.placer, self.dispatcher
+        )
+
+        # from the executors to the state
+        self.registration = Registration(term, self.leases, self.dispatcher, masters)
+        reports = TaskReports(term, self.placer, self.members, self.watchers, faults, traces)
+        steps = StepRequests(term, self.watchers)
+        self.session_reader = SessionReader(term, self.leases, reports, steps, self.members, archive)
+
+    def wake(self) -> None:
+        """Wake the scheduling loop, because there may be work."""
+        self.term.wake()
+
+    async def run(self) -> None:
+        """Lead until canceled, or until the leadership is found to be lost."""
+        self.leases.table.begin_term(self._machine.state, asyncio.get_running_loop().time())
+        self.pool_leases.begin_term(self._machine.state)
+        async with self.term.tasks:
+            try:
+                await first(*self._loops())
+            except TiflowError as error:
+                log.info("leadership_ended", term=self.term.number, reason=str(error))
+            finally:
+                redirect = self.term.redirect()
+                for session in list(self.sessions.values()):
+                    session.close(redirect)
+                self.sessions.clear()
+
+    def _loops(self) -> Iterator[Coroutine[Any, Any, None]]:
+        """Yield the loops of a term. None of them returns."""
+        yield self._loop.run()
+        yield self.leases.grant()
+        yield self._block_tasks()
+        yield self.members.run()
+        yield self.rebalancing.run()
+        yield self.blobs.run()
+        results_bytes_max = self.term.config.metadata.active_results_bytes_max
+        if results_bytes_max:
+            yield limit_results(self._machine, self._proposer, results_bytes_max, self.wake)
+        if self.traces:
+            yield self.traces.run()
+
+    def _is_placement_paused(self) -> bool:
+        if self._comparison.undecided:
+            return True
+        return restore_delay_ms(self._machine.state, self.leases, self._proposer.now_ms()) > 0
+
+    def job_deleted(self, uid: int) -> None:
+        """Tell executors to remove the data of a job. An executor that misses the message asks later (`Kept`)."""
+        self.term.spawn(self.dispatcher.send_deleted(pb.Deleted(job_uids=[uid])))
+        self.blobs.note_deletion(uid)
+
+    # ---- tasks that wait for other jobs
+
+    def record_wait(self, task: Task, job_uid: int) -> None:
+        """See `Waits.record_wait`."""
+        self._tasks_wait.set()
+        self.waits.record_wait(self._machine.state, task, job_uid)
+
+    async def _block_tasks(self) -> None:
+        """Block tasks while they wait, so that they hold no slot."""
+        while True:
+            if not (self.waits or self._machine.state.tasks_blocked):
+                self._tasks_wait.clear()
+                await self._tasks_wait.wait()
+            await asyncio.sleep(BLOCK_INTERVAL_S)
+            state = self._machine.state
+            if not (changes := self.waits.changes(state)):
+                continue
+            executors = {row.executor: None for one in changes if (row := state.placements.get(one.placement))}
+            try:
+                await asyncio.gather(*map(self._proposer.propose_internal, changes))
+            except (NoSpace, Rejected) as error:
+                log.warning("tasks_not_blocked", reason=str(error))
+                await asyncio.sleep(NO_SPACE_PAUSE_S)
+            for uid in executors:
+                if (session := self.sessions.get(uid)) is not None:
+                    self.dispatcher.send_blocked(session)
+            self.wake()
