@@ -180,7 +180,7 @@ async def test_files_that_match_outputs_are_kept_and_the_others_are_removed_and_
 
 
 async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job(start, leader, tmp_path):
-    executor = await start(leader, slots=2)
+    executor = await start(leader, slots=2, security={"insecure": True})
     deep = "a/" * 90
     patterns = ["**/*/" * 40 + f"x{number}" for number in range(100)]
     leader.assign(command(1, "sh", "-c", f"mkdir -p {deep}; cd {deep}; touch $(seq 1000)", outputs=patterns))
@@ -204,7 +204,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
 
 
 async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
-    executor = await start(leader, **{"log-bytes-max": 200_000})
+    executor = await start(leader, **{"log-bytes-max": 200_000}, security={"insecure": True})
 
     leader.assign(
         command(1, "sh", "-c", "seq 100000; exit 0"),

@@ -104,7 +104,7 @@ async def test_a_task_with_too_many_processes_or_too_large_files_fails_and_other
 
 
 async def test_logs_are_followed_until_the_task_ends(start, leader, tmp_path):
-    executor = await start(leader)
+    executor = await start(leader, security={"insecure": True})
     leader.assign(command(1, "sh", "-c", f"echo one; while ! test -e {tmp_path}/go; do sleep 0.01; done; echo two"))
     await leader.until(lambda: leader.started(1))
 

@@ -228,7 +228,7 @@ async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(st
 
 
 async def test_a_large_result_stays_on_the_executor_and_can_be_fetched(start, leader, tasks):
-    executor = await start(leader)
+    executor = await start(leader, security={"insecure": True})
 
     leader.assign(python(1, "tasks:big", path=[tasks], items=msgpack.encode([1_000_000])))
     await leader.until(lambda: leader.ends())
